@@ -18,7 +18,7 @@ from nodeagent.agent import step_states, timeline, wakeups
 from nodeagent.agent.artifact_server import ArtifactServer, make_file_server
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups.schedule import BackupTimer
+from nodeagent.agent.features.cluster_backups.schedule import BackupTimer
 from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.agent.features.heartbeat import HeartbeatTimer
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
@@ -27,7 +27,7 @@ from nodeagent.agent.features.service_failures.thread import FailuresThread
 from nodeagent.agent.features.services.external_dns import DnsForwarder, ExternalDns
 from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.agent.features.services.registration import Registrar
-from nodeagent.agent.features.volumes.schedule import VolumesTimer
+from nodeagent.agent.features.volume_backups.schedule import VolumesTimer
 from nodeagent.agent.loop import Loop
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_text, paths

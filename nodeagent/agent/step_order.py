@@ -9,7 +9,7 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features import encryption, ports, room
 from nodeagent.agent.features.drain import drain
 from nodeagent.agent.features.updates import updates
-from nodeagent.agent.features.volumes import awaited, locations, volumes
+from nodeagent.agent.features.volume_backups import awaited, locations, volumes
 from nodeagent.agent.steps import (
     access,
     consul,

@@ -26,7 +26,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
     from nodeagent.shared.backups.choice import RestoreSource
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.reports.backup_list import BackupListing
@@ -95,9 +95,11 @@ def run(arguments: argparse.Namespace) -> int:
     elif arguments.now:
         _take_now()
     else:
-        from nodeagent.agent.features.backups import job
+        from nodeagent.agent.features.cluster_backups import backup_job
 
-        return _print_list(job.read_stored_backups(local_backup_job()), is_json=arguments.json)
+        return _print_list(
+            backup_job.read_stored_backups(local_backup_job()), is_json=arguments.json
+        )
     return Exit.OK
 
 
@@ -157,7 +159,7 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
 def local_backup_job(command: str = "backup") -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
     require_root(command)
-    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
     from nodeagent.agent.steps import node_spec
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
@@ -169,9 +171,9 @@ def local_backup_job(command: str = "backup") -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.backups.job import read_stored_backups
-    from nodeagent.agent.features.backups.schedule import COMMANDS
-    from nodeagent.agent.features.volumes import backup_state
+    from nodeagent.agent.features.cluster_backups.backup_job import read_stored_backups
+    from nodeagent.agent.features.cluster_backups.schedule import COMMANDS
+    from nodeagent.agent.features.volume_backups import backup_command
     from nodeagent.machine import polling
 
     job = local_backup_job()
@@ -181,7 +183,7 @@ def _take_now() -> None:
         raise RefusedError("a rehearsal takes no backups: they could be taken for the cluster's")
     problems = []
     if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
-        problems = backup_state.back_up_now(job.spec, job.host)
+        problems = backup_command.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
             taken = job.take() if is_ours else None
@@ -253,8 +255,8 @@ def _parse_object(text: str | None) -> tuple[str, str]:
 
 def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
     """Do what `nodeagent restore` does, without asking."""
-    from nodeagent.agent.operations.restore import Restore
-    from nodeagent.agent.operations.restore_volumes import RestoreRequest
+    from nodeagent.agent.operations.restore.restore import RestoreOperation
+    from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
     from nodeagent.shared.backups import holds
     from nodeagent.shared.backups.choice import Selection
 
@@ -268,7 +270,7 @@ def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None
             f"restore its volumes, run: {holds.command(directory, name)}"
         )
     given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
-    Restore(job.spec, job.host, job.tools, request, say, given_backup=given).run()
+    RestoreOperation(job.spec, job.host, job.tools, request, say, given_backup=given).run()
 
 
 def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:

@@ -181,7 +181,7 @@ def run_heartbeat_here(_arguments: argparse.Namespace) -> int:
 
 def run_restore_here(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.converge.cycle import apply_change
-    from nodeagent.agent.features.backups.restore import Restorer
+    from nodeagent.agent.features.cluster_backups.cluster_restore import Restorer
     from nodeagent.commands.backup import local_backup_job
 
     job = local_backup_job()
@@ -192,8 +192,8 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_volumes_here(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import group_backup
-    from nodeagent.agent.features.volumes.job import VolumeJob
+    from nodeagent.agent.features.volume_backups import group_backup
+    from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.machine.volumes.containers import VolumeEngine
 
@@ -215,7 +215,7 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import repositories
+    from nodeagent.agent.features.volume_backups import repositories
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -225,7 +225,7 @@ def run_send_to_restic(arguments: argparse.Namespace) -> int:
 
 def run_try_storage(_arguments: argparse.Namespace) -> int:
     """Standard input has a line with the address, and then any new credentials."""
-    from nodeagent.agent.features.volumes import repositories
+    from nodeagent.agent.features.volume_backups import repositories
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -235,19 +235,19 @@ def run_try_storage(_arguments: argparse.Namespace) -> int:
 
 
 def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.operations import restore_volumes
+    from nodeagent.agent.operations.restore import volume_plan
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.commands.messages import say
     from nodeagent.shared.backups import holds
 
     local = local_backup_job()
     directory = arguments.directory or holds.directory_name(local.spec)
-    restore_volumes.until_cluster_is_restored(local.spec, local.host, directory, say)
+    volume_plan.until_cluster_is_restored(local.spec, local.host, directory, say)
     return Exit.OK
 
 
 def run_block_volumes(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import awaited
+    from nodeagent.agent.features.volume_backups import awaited
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -286,13 +286,13 @@ def run_recovery_task(arguments: argparse.Namespace) -> int:
     from functools import partial
 
     from nodeagent.agent.converge.cycle import apply_change
-    from nodeagent.agent.operations import recovery_tasks
+    from nodeagent.agent.operations.recover import recovery_tasks
     from nodeagent.agent.steps import node_spec
     from nodeagent.core import json_records
     from nodeagent.machine.local_host import local_host
-    from nodeagent.shared.records.recovery_records import Task
+    from nodeagent.shared.records.recovery_records import RecoveryTask
 
-    task = json_records.parse(Task, arguments.task)
+    task = json_records.parse(RecoveryTask, arguments.task)
     if task is None:
         raise UsageError("this release does not know that task: upgrade it")
     host = local_host()

@@ -1,4 +1,4 @@
-"""The flags of `recover`. Its work is in `laptop/recover/`, or `agent/operations/recover.py`."""
+"""The flags of `recover`. Its work is in `laptop/recover/`, or `agent/operations/recover/`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.directory is not None:
         return _recover_over_ssh(arguments)
     require_root("recover")
-    from nodeagent.agent.operations import recover
+    from nodeagent.agent.operations.recover import recover
     from nodeagent.machine.local_host import local_host
 
     if arguments.rejoin and arguments.gone:

@@ -163,8 +163,8 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
-    from nodeagent.agent.operations import restore
-    from nodeagent.agent.operations.restore_volumes import RestoreRequest
+    from nodeagent.agent.operations.restore import restore
+    from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.shared.backups import holds
 
@@ -190,7 +190,7 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
         return Exit.OK
-    restore.Restore(
+    restore.RestoreOperation(
         local.spec, local.host, local.tools, request, say, question_for(arguments)
     ).run()
     return Exit.OK

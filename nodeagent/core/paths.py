@@ -150,13 +150,13 @@ ADOPTED = STATE / "adopted.json"
 BAKED = STATE / "baked.yaml"
 WIREGUARD_KEYS = STATE / "wireguard"  # this node's own, by generation
 RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
-BACKUPS = STATE / "backups"  # of the whole cluster: see agent/features/backups/schedule.py
-BACKUP_STATE = STATE / "backup-state.json"  # see agent/features/backups/schedule.py
+BACKUPS = STATE / "backups"  # of the whole cluster: see agent/features/cluster_backups/schedule.py
+BACKUP_STATE = STATE / "backup-state.json"  # see agent/features/cluster_backups/schedule.py
 BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 
-# Persistent state: the backups of this node's volumes (agent/features/volumes/)
+# Persistent state: the backups of this node's volumes (agent/features/volume_backups/)
 
 VOLUMES = STATE / "volumes"
 VOLUMES_SECRET = VOLUMES / "secret"  # from which the name of its repository is derived

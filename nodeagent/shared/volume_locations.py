@@ -30,7 +30,7 @@ from nodeagent.shared.records.volume_records import (
     LocalVolumes,
     Location,
     LocationHistory,
-    Repository,
+    RepositoryRecord,
     VolumeRestore,
     location_constraint,
     location_label,
@@ -198,7 +198,7 @@ class Locations:
 
     def has_backup(self, volume: str, location: Location) -> bool:
         """A volume that has only just arrived on its node has the backup that it came from."""
-        stored = records_below(self.entries, self.keys.repository(""), Repository)
+        stored = records_below(self.entries, self.keys.repository(""), RepositoryRecord)
         states = [state for each in stored for state in each.volumes if not state.is_stray]
         restored = [each for each in self.restores if each.node == location.node]
         return any(each.name == volume and each.taken_at for each in states) or any(

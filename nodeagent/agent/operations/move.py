@@ -1,6 +1,6 @@
 """Carries out one `nodeagent move` on a server.
 
-A move is a restore whose backup its source takes on the way (agent/features/volumes/restores.py).
+A move is a restore whose backup its source takes on the way (`restore_coordinator.py`).
 This checks it, pins the services to their volumes, records it, and waits. The servers and the two
 nodes do the rest, even if this is interrupted.
 """
@@ -11,10 +11,10 @@ import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 
-from nodeagent.agent.features.volumes import repositories, restores
-from nodeagent.agent.features.volumes.group_backup import MIN_FREE_BYTES
-from nodeagent.agent.features.volumes.restores import ClusterRecords, Swarm
-from nodeagent.agent.operations import restore_volumes
+from nodeagent.agent.features.volume_backups import repositories, restore_coordinator
+from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
+from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
+from nodeagent.agent.operations.restore import volume_plan
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -54,10 +54,10 @@ class Move:
                 "a move copies volumes through the backup storage, and this cluster cannot write "
                 "to any: set backups.volumes.repository (docs/backups.md)"
             )
-        records, swarm = ClusterRecords.read(self.spec, self.host), Swarm.read(self.host)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
         if self.service not in swarm.by_name:
             raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
-        restore_volumes.refuse_outdated(records.outdated(*records.nodes), self.directory)
+        volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
         own = [each for each in records.restores if self.service in each.services]
         if own and (own[-1].is_unfinished or own[-1].state == "done") and self._continue(own[-1]):
             return
@@ -65,7 +65,7 @@ class Move:
         if move.source == self.node:
             self.say(f"{self.service} has its volumes on {self.node} already.")
             if not self.is_plan:
-                restore_volumes.until_up(self.host, (), move.services, self.directory, self.say)
+                volume_plan.until_up(self.host, (), move.services, self.directory, self.say)
             return
         self._check_nodes(move, records, swarm)
         self._say_plan(move, records, swarm)
@@ -81,7 +81,7 @@ class Move:
         is_cancelled = earlier.is_move and earlier.is_running and self.node == earlier.source
         if not (is_cancelled or (earlier.is_move and earlier.node == self.node)):
             if earlier.is_unfinished:
-                raise restore_volumes.busy_error(earlier, self.directory)
+                raise volume_plan.busy_error(earlier, self.directory)
             return False
         self.say(f"{self.service} is being moved from {earlier.source} to {earlier.node}.")
         if self.is_plan:
@@ -93,18 +93,20 @@ class Move:
         records = ClusterRecords.read(self.spec, self.host)
         for each in records.restores:
             if each.id == earlier.id and each.is_running and each.state != "returning":
-                for change in records.write_restore(restores.failed(each, "it was cancelled"), ""):
+                for change in records.write_restore(
+                    restore_coordinator.failed(each, "it was cancelled"), ""
+                ):
                     change.apply(self.host)
-        [ended] = restore_volumes.until_finished(self.spec, self.host, [earlier], self.say)
+        [ended] = volume_plan.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
             again = shlex.join(self._command(self.node))
             raise RefusedError(f"that move was complete already. To move it back:\n  {again}")
-        restore_volumes.until_up(self.host, (), ended.services, self.directory, self.say)
+        volume_plan.until_up(self.host, (), ended.services, self.directory, self.say)
         return True
 
     # -- checking
 
-    def _plan(self, records: ClusterRecords, swarm: Swarm) -> VolumeRestore:
+    def _plan(self, records: ClusterRecords, swarm: SwarmLookup) -> VolumeRestore:
         """Return the move of the service's volumes, and of all that share one of them."""
         locations = records.locations(swarm)
         names = set(locations.volumes_of(swarm.by_name[self.service]))
@@ -149,12 +151,14 @@ class Move:
             command=self._command(self.node),
         )
 
-    def _check_nodes(self, move: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> None:
+    def _check_nodes(
+        self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup
+    ) -> None:
         for name in (move.node, move.source):
             if name not in records.nodes or swarm.ready_node(name) is None:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
                 raise RefusedError(f"{name} is not a ready node. These are: {ready}")
-        restore_volumes.check_admitted(move, swarm)
+        volume_plan.check_admitted(move, swarm)
         for service in map(swarm.by_name.__getitem__, move.services):
             if service.is_updating or (service.is_job and swarm.running_tasks(service)):
                 activity = "is running" if service.is_job else "is being updated"
@@ -171,7 +175,7 @@ class Move:
         repositories.prepare(self.host, restic)
         restic.try_writing()
 
-    def _say_plan(self, move: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> None:
+    def _say_plan(self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> None:
         sizes = _sizes(move, records)
         rows = [(name, format_size(size) if size else "unknown") for name, size in sizes.items()]
         self.say(f"This moves from {move.source} to {move.node}:")
@@ -183,7 +187,7 @@ class Move:
             f"the last changes are copied: {names or 'none'}. They get a constraint that keeps "
             "them with their volumes."
         )
-        for line in restore_volumes.stack_file_lines(move, swarm):
+        for line in volume_plan.stack_file_lines(move, swarm):
             self.say(line)
 
     # -- moving
@@ -195,9 +199,9 @@ class Move:
         for each in records.restores:
             if each.state != "ended" and set(each.names) & set(move.names):
                 if each.is_unfinished:
-                    raise restore_volumes.busy_error(each, self.directory)
+                    raise volume_plan.busy_error(each, self.directory)
                 ended.append(replace(each, state="ended"))
-        present = self._plan(records, Swarm.read(self.host))
+        present = self._plan(records, SwarmLookup.read(self.host))
         if (present.source, present.names) != (move.source, move.names):
             raise RefusedError("the volumes have changed since the plan: run this again")
         if missing := [name for name in (move.node, move.source) if name not in records.nodes]:
@@ -207,8 +211,8 @@ class Move:
             consul_id=records.nodes[move.node].consul_id,
             source_id=records.nodes[move.source].consul_id,
         )
-        advice = list(restore_volumes.stack_file_lines(move, Swarm.read(self.host)))
-        restore_volumes.pin_services(self.host, move)
+        advice = list(volume_plan.stack_file_lines(move, SwarmLookup.read(self.host)))
+        volume_plan.pin_services(self.host, move)
         keys = records.keys
         self.host.consul.transact(
             *(Op("set", keys.volume_restore(r.id), json_records.dump(r)) for r in (*ended, move))
@@ -217,17 +221,17 @@ class Move:
         return move
 
     def _finish(self, move: VolumeRestore, *, may_return: bool = True) -> None:
-        [ended] = restore_volumes.until_finished(self.spec, self.host, [move], self.say)
+        [ended] = volume_plan.until_finished(self.spec, self.host, [move], self.say)
         if ended.error:
             self.say(f"The move has failed: {ended.error}")
-            restore_volumes.until_up(self.host, (), move.services, self.directory, self.say)
+            volume_plan.until_up(self.host, (), move.services, self.directory, self.say)
             again = shlex.join(move.command)
-            raise restore_volumes.RestoreFailed(
+            raise volume_plan.RestoreFailed(
                 f"{self.service} is still on {move.source}. To try again:\n  {again}"
             )
         try:
-            restore_volumes.until_up(self.host, [ended], (), self.directory, self.say)
-        except restore_volumes.ServicesNotUp as error:
+            volume_plan.until_up(self.host, [ended], (), self.directory, self.say)
+        except volume_plan.ServicesNotUp as error:
             if may_return:
                 self._move_back(ended, error.reasons)
             raise
@@ -241,7 +245,7 @@ class Move:
         for reason in reasons:
             self.say(f"  {reason}")
         back = replace(self, node=move.source, _advice=[])
-        records, swarm = ClusterRecords.read(self.spec, self.host), Swarm.read(self.host)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
         back._finish(back._begin(back._plan(records, swarm)), may_return=False)
         raise RefusedError(
             f"{self.service} did not come up on {move.node}, and runs on {move.source} again: "

@@ -406,7 +406,7 @@ def _handle_unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:
 # -- Makes a new server whose spec has `restore` wait until the backup is restored.
 #
 # Until then it admits no node and creates no Swarm. The step `quorum` calls this once Consul has a
-# leader. The restore runs in a transient unit (agent/features/backups/restore.py),
+# leader. The restore runs in a transient unit (agent/features/cluster_backups/cluster_restore.py),
 # because the agent's sandbox cannot write the Engine's data.
 
 START_RESTORE = StartTransientUnit(

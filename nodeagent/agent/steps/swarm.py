@@ -53,7 +53,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import readable_entries
-from nodeagent.shared.records.recovery_records import Task, laptop_command
+from nodeagent.shared.records.recovery_records import RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
 
@@ -609,7 +609,7 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     if not spec.is_server:
         return change(LeaveSwarm("its certificate has expired"))
     if not state.was_renewal_started:
-        task = json_records.dump(Task("restart-engine"))
+        task = json_records.dump(RecoveryTask("restart-engine"))
         command = (str(paths.LAUNCHER), "recovery-task", task)
         purpose = "renew this manager's expired certificate"
         start = StartTransientUnit(paths.RENEWAL_UNIT, purpose, command)

@@ -17,9 +17,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import LogEnd, short_hostname
-from nodeagent.shared.records.recovery_records import Survey, SwarmEntry, SwarmSurvey, Task
+from nodeagent.shared.records.recovery_records import EngineSurvey, RecoveryTask, Survey, SwarmEntry
 
-Tasks = dict[Target, Task]  # they run at the same time
+Tasks = dict[Target, RecoveryTask]  # they run at the same time
 
 
 @frozen_dataclass
@@ -84,13 +84,13 @@ class Situation:
         """Return the tasks that give Consul a leader on all servers, in their order."""
         if self.consul_leader:
             damaged = [each for each in self.servers if self.surveys[each].consul.damage]
-            return [dict.fromkeys(damaged, Task("follow-consul"))]
+            return [dict.fromkeys(damaged, RecoveryTask("follow-consul"))]
         source = self.consul_source
         if source is None:
-            return [dict.fromkeys(self.servers, Task("empty-consul"))]
+            return [dict.fromkeys(self.servers, RecoveryTask("empty-consul"))]
         others = [server for server in self.servers if server != source]
-        lead = Task("lead-consul", self.addresses[source])
-        return [dict.fromkeys(others, Task("follow-consul")), {source: lead}]
+        lead = RecoveryTask("lead-consul", self.addresses[source])
+        return [dict.fromkeys(others, RecoveryTask("follow-consul")), {source: lead}]
 
     def token_tasks(self) -> Tasks:
         """Return a task for each worker whose token Consul has lost."""
@@ -100,12 +100,12 @@ class Situation:
             return {}
         admitted = [each for each in self.workers if self.surveys[each].consul.uses_own_token]
         forgotten = [each for each in admitted if self.surveys[each].name not in holders]
-        return dict.fromkeys(forgotten, Task("renew-token"))
+        return dict.fromkeys(forgotten, RecoveryTask("renew-token"))
 
     # -- the Swarm
 
-    def swarm(self, machine: Target) -> SwarmSurvey:
-        return self.surveys[machine].swarm or SwarmSurvey()
+    def swarm(self, machine: Target) -> EngineSurvey:
+        return self.surveys[machine].swarm or EngineSurvey()
 
     @property
     def is_native(self) -> bool:
@@ -154,13 +154,13 @@ class Situation:
         tasks = {machine: self._follow_task(machine, source) for machine in others}
         return {machine: task for machine, task in tasks.items() if task}
 
-    def _follow_task(self, machine: Target, source: Target) -> Task | None:
+    def _follow_task(self, machine: Target, source: Target) -> RecoveryTask | None:
         swarm, has_moved = self.swarm(machine), self._has_engine_moved(machine)
         leader = self.addresses[source]
-        follow = Task("follow-swarm", self.addresses[machine], leader, swarm.log_end)
+        follow = RecoveryTask("follow-swarm", self.addresses[machine], leader, swarm.log_end)
         if swarm.log_end is None and machine not in self.servers:
             if swarm.is_expired:
-                return Task("leave-swarm")
+                return RecoveryTask("leave-swarm")
             managers = [each for each in self.servers if self.swarm(each).has_leader] or [source]
             known = {self.addresses[each] for each in managers}.intersection(swarm.managers)
             return follow if has_moved or (swarm.managers and not known) else None
@@ -168,23 +168,23 @@ class Situation:
             return follow
         entry = self._entries.get(self._node_ids[machine])
         if entry is None:
-            return Task("leave-swarm")
+            return RecoveryTask("leave-swarm")
         if entry.is_manager and not entry.is_raft_member:
             return follow
         # A member of the Raft must keep its log. At a new address, its agent joins again.
-        return Task("restart-engine") if swarm.is_expired else None
+        return RecoveryTask("restart-engine") if swarm.is_expired else None
 
     def lead_tasks(self) -> Tasks:
         source = self.swarm_source
         if self.swarm_leader or source is None:
             return {}
-        return {source: Task("lead-swarm", self.addresses[source])}
+        return {source: RecoveryTask("lead-swarm", self.addresses[source])}
 
     def forget_tasks(self, names: Iterable[str]) -> Tasks:
         """Return the task that removes these servers, and the managers that no machine is."""
         managers = [entry.id for entry in self._entries.values() if entry.is_manager]
         former = tuple(node_id for node_id in managers if node_id not in self._node_ids.values())
-        task = Task("forget", servers=tuple(names), node_ids=former)
+        task = RecoveryTask("forget", servers=tuple(names), node_ids=former)
         return {self.swarm_leader or self.servers[0]: task} if task.servers or task.node_ids else {}
 
     def gossip_tasks(self, lost_addresses: Iterable[str] = ()) -> Tasks:
@@ -195,7 +195,9 @@ class Situation:
             return {}
         members = [each for each in self.workers if each in self._node_ids]
         missing = [each for each in members if self.swarm(each).address not in ("", *peers)]
-        task = Task("redirect-gossip", leader=self.addresses[leader], servers=(*lost_addresses,))
+        task = RecoveryTask(
+            "redirect-gossip", leader=self.addresses[leader], servers=(*lost_addresses,)
+        )
         return dict.fromkeys(missing, task)
 
     # -- the whole

@@ -42,8 +42,8 @@ from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.recovery_records import (
     MIN_SELF_CORRECTING_SERVERS,
     Action,
+    RecoveryTask,
     Survey,
-    Task,
 )
 from nodeagent.spec import address as spec_address
 from nodeagent.spec.address import IPV4
@@ -286,7 +286,7 @@ class Recovery:
         run_tasks(situation.lead_tasks())
         managers = [each for each in situation.servers if each in followers]
         joining = [each for each in managers if followers[each].action == "follow-swarm"]
-        run_tasks(dict.fromkeys(joining, Task("restart-engine")))
+        run_tasks(dict.fromkeys(joining, RecoveryTask("restart-engine")))
 
         present = self._wait("the Swarm to have a leader", "survey", _servers_without_swarm)
         run_tasks(present.forget_tasks(situation.lost))
@@ -394,7 +394,7 @@ class Recovery:
         """Return a node's survey. It is tried again, since a daemon may be starting."""
         clock = self.cluster.clock
         for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
-            arguments = self._arguments(machine, Task(action))
+            arguments = self._arguments(machine, RecoveryTask(action))
             answer = self.cluster.shell.call(
                 machine.ssh, TASK_SCRIPT, *arguments, timeout_s=SURVEY_TIMEOUT_S
             )
@@ -451,13 +451,13 @@ class Recovery:
         if errors:
             raise errors[0]
 
-    def _attach(self, machine: Target, task: Task, output: BinaryIO) -> int:
+    def _attach(self, machine: Target, task: RecoveryTask, output: BinaryIO) -> int:
         arguments = self._arguments(machine, task)
         return self.cluster.shell.attach(
             machine.ssh, RELAYED_TASK_SCRIPT, *arguments, output=output
         )
 
-    def _arguments(self, machine: Target, task: Task) -> tuple[str, str]:
+    def _arguments(self, machine: Target, task: RecoveryTask) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")
 
 

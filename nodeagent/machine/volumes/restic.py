@@ -28,7 +28,7 @@ from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.linux.apt import LOCK_TIMEOUT_S, TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.volumes import restic_process
-from nodeagent.machine.volumes.restic_process import Call, Outcome
+from nodeagent.machine.volumes.restic_process import Call, ResticOutcome
 
 COMMAND_TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat what this one has sent
 OPEN_TIMEOUT_S = 30  # since 0.17, restic retries each request for a quarter of an hour
@@ -107,7 +107,7 @@ class Restic:
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
     cache: Path | None = None
     is_read_only: bool = False
-    run_process: Callable[[Call, IO[bytes]], Outcome] = restic_process.run
+    run_process: Callable[[Call, IO[bytes]], ResticOutcome] = restic_process.run
 
     # -- writing
 
@@ -390,7 +390,7 @@ class RemoteRestic:
         pairs = [f"{program}={package}" for program, package in packages.items()]
         return self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S).split()
 
-    def run(self, call: Call, output: IO[bytes]) -> Outcome:
+    def run(self, call: Call, output: IO[bytes]) -> ResticOutcome:
         """As `restic_process.run`; raises HostError. The secrets are in no argument."""
         script = inspect.getsource(restic_process) + _MAIN.format(call=json.dumps(call))
         with tempfile.TemporaryFile() as source:

@@ -25,14 +25,14 @@ class Call(TypedDict):
     files: dict[str, str]  # their texts, by their names in that directory
 
 
-class Outcome(TypedDict):
+class ResticOutcome(TypedDict):
     """How a command has ended."""
 
     exit_code: int | None  # None: it was killed at its timeout
     errors: str
 
 
-def run(call: Call, output: IO[bytes]) -> Outcome:
+def run(call: Call, output: IO[bytes]) -> ResticOutcome:
     """Write the command's standard output to a file. Its children are killed with it."""
     try:
         for name, text in call["files"].items():
@@ -47,7 +47,7 @@ def run(call: Call, output: IO[bytes]) -> Outcome:
         shutil.rmtree(call["files_directory"], ignore_errors=True)
 
 
-def _wait_for(call: Call, output: IO[bytes]) -> Outcome:
+def _wait_for(call: Call, output: IO[bytes]) -> ResticOutcome:
     with subprocess.Popen(
         call["command"],
         stdin=subprocess.DEVNULL,

@@ -20,7 +20,7 @@ from nodeagent.shared.disruption import (
     local_mounts,
 )
 from nodeagent.shared.records.backup_records import MissingVolume
-from nodeagent.shared.records.volume_records import Repository, VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeRestore, WantedVolume
 
 if TYPE_CHECKING:
     from nodeagent.shared.backups.contents import Backup
@@ -59,7 +59,7 @@ def of_service(
     return tuple(volumes.values())
 
 
-def active_names(repositories: Iterable[Repository], name: str) -> set[str]:
+def active_names(repositories: Iterable[RepositoryRecord], name: str) -> set[str]:
     """Return the volumes that the machine with this repository has had at its last backup."""
     volumes = [volume for each in repositories if each.name == name for volume in each.volumes]
     return {volume.name for volume in volumes if volume.is_active}
@@ -119,7 +119,7 @@ def of_cluster(backup: Backup, at: float) -> list[VolumeRestore]:
 
 
 def last_repositories(
-    service: SwarmService, repositories: Iterable[Repository], of_nodes: Collection[str]
+    service: SwarmService, repositories: Iterable[RepositoryRecord], of_nodes: Collection[str]
 ) -> list[str]:
     """Return where a service without tasks has had its data, if no record says so.
 

@@ -23,7 +23,7 @@ from nodeagent.shared.backups.backup_names import lineage_id
 from nodeagent.shared.disruption import SharedStorage
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import Repository
+from nodeagent.shared.records.volume_records import RepositoryRecord
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 
 OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name
@@ -46,7 +46,7 @@ class BackupManifest:
     # Release 0.3.0 and earlier ones wrote none of these; `read` takes them from Consul's snapshot.
     lineage: str = ""  # see `lineage_id`
     restored_at: json_records.Seconds = 0.0  # when that cluster was restored; 0: it was created
-    repositories: tuple[Repository, ...] = ()  # those with volumes, also of lost machines
+    repositories: tuple[RepositoryRecord, ...] = ()  # those with volumes, also of lost machines
     shared: Mapping[str, SharedStorage] = field(default_factory=dict)  # by the node's name
 
     @property
@@ -140,7 +140,7 @@ def _completed(
     restored = RestoreRecord.parse(values.get(keys.restored, ""))
     restored_at = restored.at if restored else 0.0
     repositories = [
-        json_records.parse(Repository, text)
+        json_records.parse(RepositoryRecord, text)
         for key, text in values.items()
         if key.startswith(keys.repository(""))
     ]

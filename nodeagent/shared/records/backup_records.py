@@ -30,7 +30,7 @@ class BackupFailure:
     """The last failed attempt at something that has not succeeded since."""
 
     at: Seconds
-    # Only servers have it: agent/features/backups/schedule.py.
+    # Only servers have it: agent/features/cluster_backups/schedule.py.
     error: Annotated[str, Key("words")]
 
 

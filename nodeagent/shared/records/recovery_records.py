@@ -1,6 +1,6 @@
 """What `nodeagent recover CLUSTER` asks of a node, and what the node answers.
 
-The laptop decides (`laptop/recover/`), and the node acts (`agent/operations/recovery_tasks.py`).
+Your computer decides (`laptop/recover/`), and the node acts (`agent/operations/recover/`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def laptop_command(cluster: str) -> str:
 
 
 @frozen_dataclass
-class Task:
+class RecoveryTask:
     """One action on one node. It can be repeated, and does nothing once its aim is reached."""
 
     action: Action
@@ -73,7 +73,7 @@ class SwarmEntry:
 
 
 @frozen_dataclass
-class SwarmSurvey:
+class EngineSurvey:
     """A node's Engine, and what that has stored of its native Swarm."""
 
     is_running: bool = False
@@ -103,6 +103,6 @@ class Survey:
     address: str  # "": its spec selects none of the machine's
     interfaces: tuple[Interface, ...]
     consul: ConsulSurvey
-    swarm: SwarmSurvey | None = None  # None: the Swarm is a classic one, or was not asked for
+    swarm: EngineSurvey | None = None  # None: the Swarm is a classic one, or was not asked for
     # Whether it can connect to the servers and managers that it knows, by `ip:port`.
     connections: Mapping[str, bool] = field(default_factory=dict)

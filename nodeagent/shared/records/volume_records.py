@@ -167,7 +167,7 @@ class SaveResult:
 
 
 @frozen_dataclass
-class Maintenance:
+class RepositoryMaintenance:
     """The daily work on one repository: its retention, and reading a part of it."""
 
     repository: str = ""  # a digest of its address, which may have a password
@@ -176,10 +176,10 @@ class Maintenance:
     damage: str = ""  # what restic has found in the next part
     error: str = ""  # why that work was not done
 
-    def continued_for(self, address: str, now: float) -> Maintenance:
+    def continued_for(self, address: str, now: float) -> RepositoryMaintenance:
         """Return the record for the repository at an address; a new one's begins now."""
         digest = hashlib.sha256(address.encode()).hexdigest()[:16]
-        return self if self.repository == digest else Maintenance(digest, now)
+        return self if self.repository == digest else RepositoryMaintenance(digest, now)
 
 
 @frozen_dataclass
@@ -192,7 +192,7 @@ class VolumeReport:
     attempts: int = 0  # since the last one that succeeded
     settings: str = ""  # a digest of the repository's address and credentials that it had
     requested_at: Seconds = 0.0  # the last `backup --now` that it knew of
-    maintenance: Maintenance = Maintenance()
+    maintenance: RepositoryMaintenance = RepositoryMaintenance()
     error: str = ""  # why the whole attempt has failed
     problem: RepositoryProblem = ""
     restores: Mapping[str, RestoreResult] = field(default_factory=dict)  # by their ids
@@ -234,7 +234,7 @@ class NodeVolumes:
 
 
 @frozen_dataclass
-class Repository:
+class RepositoryRecord:
     """The servers' record of one machine's repository, which outlasts the machine."""
 
     name: str

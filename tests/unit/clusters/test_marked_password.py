@@ -18,7 +18,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.features.backups import job
+from nodeagent.agent.features.cluster_backups import backup_job
 from nodeagent.agent.features.service_failures.answers import TaskReporter
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
 from nodeagent.agent.features.services.ingress import IngressPublisher
@@ -41,7 +41,7 @@ from nodeagent.shared.findings import Facts
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
-from tests.unit.agent.features.backups.test_failures import job_of
+from tests.unit.agent.features.cluster_backups.test_backup_job import job_of
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.agent.features.updates import test_updates
 from tests.unit.clusters.native import cycle, ready_cluster
@@ -346,7 +346,7 @@ def test_no_worker_can_read_a_password_in_a_servers_spec(monkeypatch: pytest.Mon
     assert "https://[redacted]@host.example" in blocked.message
     HealthReports(server.host).update_consul(blocked)
     assert "host.example" not in update.call_args.args[2]
-    monkeypatch.setattr(job, "take_backup", Mock(side_effect=HostError("take", "it", MARK)))
+    monkeypatch.setattr(backup_job, "take_backup", Mock(side_effect=HostError("take", "it", MARK)))
     job_of(server, before=command).run_due_tasks()
     assert "backups/index" in readable_by(world.machines[OTHER_WORKER])
     assert MARK not in readable_by(world.machines[OTHER_WORKER])

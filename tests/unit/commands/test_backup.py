@@ -6,15 +6,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.backups.job import BackupJob
-from nodeagent.agent.features.volumes import backup_state
+from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
+from nodeagent.agent.features.volume_backups import backup_command
 from nodeagent.cli import main
 from nodeagent.commands import backup
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit
 from nodeagent.shared.records.backup_records import BackupIndex, StoredBackup
 from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
-from tests.unit.agent.features.volumes.test_volumes import with_repository
+from tests.unit.agent.features.volume_backups.test_volumes import with_repository
 from tests.unit.clusters.native import ready_cluster, run_until_idle
 
 
@@ -30,7 +30,7 @@ def test_the_path_is_on_stdout_and_the_volumes_are_on_stderr(
     run_until_idle(world)
     job = BackupJob(server.spec, server.host, Mock())
     monkeypatch.setattr(backup, "local_backup_job", lambda: job)
-    monkeypatch.setattr(backup_state, "back_up_now", lambda *_: [])
+    monkeypatch.setattr(backup_command, "back_up_now", lambda *_: [])
     monkeypatch.setattr(BackupJob, "take", lambda _: StoredBackup("new.backup", "", 1))
     monkeypatch.setattr(BackupJob, "send", lambda _: BackupIndex())
 

@@ -18,7 +18,7 @@ from typing import IO, Any
 
 import pytest
 
-from nodeagent.agent.operations import restore_volumes
+from nodeagent.agent.operations.restore import volume_plan
 from nodeagent.core.errors import NodeagentError
 from nodeagent.core.quantities import DAY_S, exact_time
 from nodeagent.laptop import restic_credentials
@@ -29,7 +29,7 @@ from nodeagent.shared.backups import backup_names, contents, storage
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.shared.records.volume_records import VolumeBackup
 from nodeagent.spec import cluster_secrets
-from tests.unit.agent.features.backups.test_backup_file import sample_backup
+from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database
 from tests.unit.fakes import PKI, FakeClock
 from tests.unit.laptop.cluster_model import Node
@@ -117,7 +117,7 @@ class Site:
         spec, host = self.cluster.start(is_rehearsal=server.settings.get("rehearsal", False))
         directory = "".join(options).removeprefix("--directory=") or "demo"
         try:
-            restore_volumes.until_cluster_is_restored(spec, host, directory, say)
+            volume_plan.until_cluster_is_restored(spec, host, directory, say)
         except NodeagentError as error:
             say(f"nodeagent: {error}")
             return error.exit_code

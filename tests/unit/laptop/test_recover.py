@@ -19,7 +19,7 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.operations import recovery_tasks
+from nodeagent.agent.operations.recover import recovery_tasks
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, NoAnswer, RefusedError
@@ -29,7 +29,7 @@ from nodeagent.laptop.ssh import installer
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.model import Raft, RaftPeer
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.recovery_records import Task
+from nodeagent.shared.records.recovery_records import RecoveryTask
 from tests.unit.fakes import PKI, FakeClock, Machine, World, made_once, make_spec
 from tests.unit.laptop.cluster_model import Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop, Shell
@@ -85,7 +85,7 @@ class ShellToWorld(Shell):
             return json.dumps({"state": state, "sentence": message, "is_running": True})
         if script != recover.TASK_SCRIPT:
             return super()._read(node, script, arguments)
-        with_swarm = json_records.load(Task, arguments[0]).action == "survey"
+        with_swarm = json_records.load(RecoveryTask, arguments[0]).action == "survey"
         survey = recovery_tasks.survey(machine.spec, machine.host, with_swarm=with_swarm)
         return json_records.dump(survey)
 
@@ -101,7 +101,7 @@ class ShellToWorld(Shell):
         stdin: IO[bytes] | None = None,
     ) -> int:
         assert (script, stdin, output is None) == (recover.RELAYED_TASK_SCRIPT, None, False)
-        there, task = self.world.machines[machine], json_records.load(Task, arguments[0])
+        there, task = self.world.machines[machine], json_records.load(RecoveryTask, arguments[0])
         self.before_change(self.nodes[machine], script)
         there.clock.t += 1
         recovery_tasks.carry_out(there.spec, there.host, task, print, self._apply)
@@ -405,7 +405,7 @@ def test_a_manager_whose_certificate_has_expired_renews_it_and_never_leaves() ->
     server = site["server1"]
     [command] = [each for each in server.systemd.executed if "recovery-task" in each]
     for machine in site.survivors[:3]:
-        task = json_records.load(Task, command[-1])
+        task = json_records.load(RecoveryTask, command[-1])
         recovery_tasks.carry_out(machine.spec, machine.host, task, print, apply_change)
     assert not all(make_rounds(site.world) for _ in range(5))
     assert (site.swarm.continued_from, server.files.exists(paths.RENEWAL_STARTED)) == (set(), False)

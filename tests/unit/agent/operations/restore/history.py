@@ -11,9 +11,17 @@ import shlex
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from nodeagent.agent.features.volumes import repositories
-from nodeagent.agent.features.volumes.restores import ClusterRecords, LiveNode, Swarm
-from nodeagent.agent.operations.restore_volumes import RestoreRequest, Subject, VolumePlanner
+from nodeagent.agent.features.volume_backups import repositories
+from nodeagent.agent.features.volume_backups.restore_coordinator import (
+    ClusterRecords,
+    LiveNode,
+    SwarmLookup,
+)
+from nodeagent.agent.operations.restore.volume_plan import (
+    RestoreRequest,
+    RestoreSubject,
+    VolumePlanner,
+)
 from nodeagent.core import json_records
 from nodeagent.core.quantities import HOUR_S, MIB, exact_time
 from nodeagent.machine.model import Entry
@@ -30,7 +38,7 @@ from nodeagent.shared.records.volume_records import (
     Location,
     LocationHistory,
     NodeVolumes,
-    Repository,
+    RepositoryRecord,
     VolumeBackup,
     VolumeReport,
     VolumeRestore,
@@ -186,16 +194,16 @@ class History:
         keep = tuple(value for option, value in options if option == "--keep")
         node = dict(options).get("--node", "")
         request = RestoreRequest(kind, name, "demo", selection, node, keep=keep)
-        subject = Subject([each for each in self.services if each.name == name])
+        subject = RestoreSubject([each for each in self.services if each.name == name])
         if kind == "volume":
             users = backup_volumes.users({each.name: each for each in self.services}, [name])
-            subject = Subject(users, volumes=[name])
+            subject = RestoreSubject(users, volumes=[name])
         labels = {location_label(name): "true" for name in NAMES}
         nodes = [
             SwarmNode(name, name, "worker", "ready", labels=labels if it is self.recorded else {})
             for name, it in self.nodes.items()
         ]
-        swarm = Swarm(self.services, [task("db", self.home.name), *self.tasks], nodes)
+        swarm = SwarmLookup(self.services, [task("db", self.home.name), *self.tasks], nodes)
         planner = VolumePlanner(request, subject, self._records(), swarm, self.now)
         stored = StoredBackups(
             volumes=[each for machine in self.machines for each in machine.backups]
@@ -217,7 +225,7 @@ class History:
         records: dict[str, object] = {}
         for machine in (*self.lost, *self.nodes.values()):
             if machine.stored:
-                record = Repository(machine.repository, machine.name, volumes)
+                record = RepositoryRecord(machine.repository, machine.name, volumes)
                 records[KEYS.repository(machine.repository)] = record
         if self.recorded in self.lost:
             lost = Location(self.recorded.name, "gone", repository=self.recorded.repository)

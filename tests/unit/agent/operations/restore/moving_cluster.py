@@ -18,17 +18,17 @@ from typing import Any
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.features.volumes import (
+from nodeagent.agent.features.volume_backups import (
     awaited,
     local_volumes,
     locations,
     repositories,
     volumes,
 )
-from nodeagent.agent.features.volumes.job import VolumeJob
+from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
 from nodeagent.agent.operations.move import Move
-from nodeagent.agent.operations.restore import Restore
-from nodeagent.agent.operations.restore_volumes import RestoreRequest
+from nodeagent.agent.operations.restore.restore import RestoreOperation
+from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.core.errors import CommandFailed
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.linux import files as linux_files
@@ -377,4 +377,4 @@ class MovingCluster:
         selection = Selection.parse(options.get("--at", ""), sources)
         request = RestoreRequest("", name, directory, selection, options.get("--node", ""))
         request = replace(request, is_empty="--empty" in words)
-        Restore(spec, own_host, Mock(), request, self.said.append).run()
+        RestoreOperation(spec, own_host, Mock(), request, self.said.append).run()

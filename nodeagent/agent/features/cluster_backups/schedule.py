@@ -1,0 +1,380 @@
+"""The agent's part of the cluster's backups: when they are due, which are kept, and their status.
+
+The timer compares the list of backups in Consul with this node's saved state and the rules of
+retention, and starts the job of job.py if there is work.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.volume_backups.restore_coordinator import (
+    backed_up_volumes,
+    read_if_possible,
+)
+from nodeagent.agent.steps import quorum
+from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
+from nodeagent.core import json_records, paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_records import Seconds
+from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.redaction import Redactor
+from nodeagent.machine.model import ABSENT, Entry, Op
+from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups.backup_names import backup_names, taken_at
+from nodeagent.shared.records.backup_records import (
+    BEFORE_COMMAND,
+    BackupFailure,
+    BackupIndex,
+    BackupSummary,
+    RestoreRecord,
+    StoredBackup,
+)
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.keys import Backups
+from nodeagent.spec.spec import NodeSpec
+
+# -- When backups are due to be taken, copied and sent; starts the job for that in a transient unit.
+#
+# The agent itself only reads the backup index once in a full round, and writes a summary of it for
+# `status` and `diagnose`.
+
+# A new cluster is empty at first, so its first backup waits until it has been ready for so long.
+FIRST_BACKUP_DELAY_S = 600.0
+RETRY_S = 300.0  # after a failure
+BACKUP = StartTransientUnit(
+    paths.BACKUP_UNIT,
+    "take, copy and send backups",
+    (str(paths.LAUNCHER), "backup-here"),
+    ("LogLevelMax=notice", "Nice=10"),
+)
+
+
+class BackupTimer:
+    """Starts the job when a task is due; for the same task again only after an interval."""
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self._backup_job = BackgroundJob(host, BACKUP, RETRY_S)
+        self._restore_job = BackgroundJob(host, quorum.START_RESTORE)
+        self._has_summary = False
+        self._started_for: tuple[str, BackupIndex] | None = None  # the task and the index
+
+    def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        """Write the summary, and start the backup job or the restore job if one has work."""
+        if not (cycle.is_ready or cycle.paused):
+            return
+        if cycle.is_partial and self._has_summary:
+            return  # a change of the index causes a full round
+        host = self.host
+        now = host.clock.now()
+        keys = KvKeys(spec.key_prefix)
+        entries = host.consul.get(keys.backups)
+        index_entry = entries.get(keys.backup_index, ABSENT)
+        index = _without_errors(BackupIndex.parse(index_entry.value))
+        restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
+        state = current_state(spec.backups, index, host.files, now)
+        records = read_if_possible(spec, host)
+        backed_up = backed_up_volumes(records)
+        volumes = backup_volumes.missing_in_swarm(host, backed_up) if spec.is_server else None
+        summary = json_records.dump(
+            replace(summarise(spec, index, restored, state), volumes=volumes)
+        )
+        if summary != host.files.read(paths.BACKUP_SUMMARY):
+            host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
+        self._has_summary = True
+        if cycle.paused:
+            return
+        _save_state(state, host.files)
+        _withhold_errors(spec, host, index_entry)
+        if spec.is_server and restored and (restored.unassigned or records.unchosen):
+            is_ours = (
+                quorum.assigning_server(restored, host.consul.members()) == host.network.hostname()
+            )
+            if is_ours:  # the job may have ended, for example with a reboot
+                self._restore_job.start()
+        task = self._due_task(spec, index, now, now - state.waiting_since)
+        if task and self._backup_job.start(is_urgent=(task, index) != self._started_for):
+            self._started_for = (task, index)
+
+    def _due_task(self, spec: NodeSpec, index: BackupIndex, now: float, waited_s: float) -> str:
+        """Return the name of the task that is due; "" if there is none."""
+        node = self.host.network.hostname()
+        is_too_early = not index.taken_at and waited_s < min(
+            FIRST_BACKUP_DELAY_S, spec.backups.every_s
+        )
+        if is_backup_due(spec, node, index, now) and not is_too_early:
+            return "take"
+        files = self.host.files
+        if files.exists(paths.BACKUP_WORK) and not files.is_locked(paths.BACKUP_LOCK):
+            return "tidy"
+        if not index.backups:
+            return ""
+        local_names = files.names(paths.BACKUPS)
+        if backups_to_send(spec, index, local_names, now):
+            return "send"
+        if not is_replica_holder(spec, node, index):
+            return "drop" if obsolete_copies(index, local_names) else ""
+        return "copy" if backups_to_copy(spec, index, local_names) else ""
+
+
+def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
+    """Whether this node is to take a backup.
+
+    A last backup far in the future was taken with a wrong clock, and counts as old.
+    """
+    every_s = spec.backups.every_s
+    if not spec.is_server or spec.rehearsal or not every_s or _has_just_failed(index, node, now):
+        return False
+    return abs(now - index.taken_at) >= every_s
+
+
+def backups_to_send(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
+) -> list[StoredBackup]:
+    """Return the backups for which this node is to run `backups.send`, the oldest first."""
+    has_command = spec.is_server and spec.backups.send_command and not spec.rehearsal
+    if not has_command or _has_just_failed(index, SEND_COMMAND, now):
+        return []
+    return [each for each in index.backups if not each.is_sent and each.name in local_names]
+
+
+def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
+    failure = index.failures.get(name)
+    return failure is not None and abs(now - failure.at) < RETRY_S
+
+
+# -- Summarises the state of the backups, for `status` and `diagnose` on every node.
+
+
+def summarise(
+    spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, state: BackupState
+) -> BackupSummary:
+    """Return what any user of this node may know about the backups."""
+    unassigned = []
+    for node in restored.unassigned if restored else ():
+        pairs = [
+            f"{name}={value}" for name, value in node.labels.items() if name != MANAGED_LABELS_LABEL
+        ]
+        if pairs:
+            unassigned.append(f"{node.name} ({', '.join(pairs)})")
+    sizes = {backup.name: backup.size for backup in index.backups}
+    kept_now = retained(sizes, state.max_bytes)
+    expiring = kept_now - retained(sizes, spec.backups.size_bytes)
+    return BackupSummary(
+        every_s=spec.backups.every_s,
+        since=index.taken_at or state.waiting_since,
+        taken_at=index.taken_at,
+        sent_at=index.sent_at,
+        tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
+        has_command=_has_send_command(spec, index),
+        error=", ".join(map(_describe_failure, sorted(index.failures))),
+        unassigned=", ".join(unassigned),
+        expiring=len(expiring),
+        expires_at=state.lowered_at + SMALLER_SIZE_DELAY_S if expiring else 0.0,
+    )
+
+
+def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
+    """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
+    if spec.is_server or spec.backups.volumes.repository:
+        return spec.backups.send_command is not None
+    has_sent = any(backup.is_sent for backup in index.backups[-2:])
+    return has_sent or SEND_COMMAND in index.failures
+
+
+def _describe_failure(name: str) -> str:
+    """Say what has failed, but not why: a command's output may be confidential."""
+    return f"{name} has failed" if name in COMMANDS else f"{name} could take none"
+
+
+# -- Reads and writes the cluster's list of backups in Consul.
+#
+# Workers read the list, and an error may quote a password, as the output of `backups.before` and
+# `backups.send` often does. So the list says only what has failed and when. The errors themselves
+# are redacted, and stored under a key that only servers can read.
+
+WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
+MAX_ERROR_LENGTH = 300  # characters
+SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
+STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
+COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
+
+
+def read_index(spec: NodeSpec, host: Host) -> BackupIndex:
+    """Return the list: on a server with the errors, and on a worker with WITHHELD for each."""
+    keys = KvKeys(spec.key_prefix)
+    index = BackupIndex.parse(_get(host, keys.backup_index).value)
+    if not spec.is_server or not index.failures:
+        return _without_errors(index)
+    saved = BackupIndex.parse(_get(host, keys.backup_errors).value).failures
+    failures = {}
+    for name, failure in index.failures.items():
+        is_saved = name in saved and saved[name].at == failure.at
+        failures[name] = saved[name] if is_saved else _redacted(failure)
+    return replace(index, failures=failures)
+
+
+def write_index(
+    spec: NodeSpec, host: Host, index: BackupIndex, *, if_at: int | None = None
+) -> None:
+    """Store the list; with `if_at`, only if that is still the modify index of its key."""
+    keys = KvKeys(spec.key_prefix)
+    for_workers = json_records.dump(_without_errors(index))
+    write_list = Op("set", keys.backup_index, for_workers)
+    if if_at is not None:
+        write_list = Op("cas", keys.backup_index, for_workers, index=if_at)
+    failures = {name: _redacted(failure) for name, failure in index.failures.items()}
+    for_servers = json_records.dump(BackupIndex(failures=failures))
+    host.consul.transact(write_list, Op("set", keys.backup_errors, for_servers))
+
+
+def _withhold_errors(spec: NodeSpec, host: Host, entry: Entry) -> None:
+    """Move the errors that an older release has written into the list, whose key has this entry."""
+    index = BackupIndex.parse(entry.value)
+    if spec.is_server and index != _without_errors(index):
+        write_index(spec, host, read_index(spec, host), if_at=entry.index)
+
+
+def _without_errors(index: BackupIndex) -> BackupIndex:
+    failures = {name: replace(each, error=WITHHELD) for name, each in index.failures.items()}
+    return replace(index, failures=failures)
+
+
+def _redacted(failure: BackupFailure) -> BackupFailure:
+    return replace(failure, error=Redactor().text(failure.error)[:MAX_ERROR_LENGTH])
+
+
+def _get(host: Host, key: str) -> Entry:
+    return host.consul.get(key).get(key, ABSENT)
+
+
+# -- What a node has to remember about backups across restarts of its agent, and across reboots.
+#
+# Only the agent saves it. The backup job works out the same from what is saved.
+
+
+@frozen_dataclass
+class BackupState:
+    """The content of paths.BACKUP_STATE. Times are in s since 1970, and 0 where there is none."""
+
+    waiting_since: Seconds  # for the cluster's first backup
+    max_bytes: int  # the size limit that is in force
+    lowered_at: Seconds  # since when the spec has had a smaller one
+
+
+def current_state(settings: Backups, index: BackupIndex, files: Files, now: float) -> BackupState:
+    """Return the saved state, brought up to date. A saved time in the future counts as now."""
+    saved = json_records.parse(BackupState, files.read(paths.BACKUP_STATE))
+    if saved is None:  # the former limit has allowed what is there, but for a single backup
+        sizes = [backup.size for backup in index.backups]
+        saved = BackupState(0.0, sum(sizes) if len(sizes) > 1 else 0, 0.0)
+    is_waiting = settings.every_s and not index.taken_at
+    waiting_since = min(saved.waiting_since or now, now) if is_waiting else 0.0
+    lowered_at = min(saved.lowered_at or now, now)
+    if settings.size_bytes >= saved.max_bytes or now >= lowered_at + SMALLER_SIZE_DELAY_S:
+        return BackupState(waiting_since, settings.size_bytes, 0.0)
+    return BackupState(waiting_since, saved.max_bytes, lowered_at)
+
+
+def _save_state(state: BackupState, files: Files) -> None:
+    text = json_records.dump(state)
+    if text != files.read(paths.BACKUP_STATE):
+        files.write(paths.BACKUP_STATE, text, 0o600)
+
+
+# -- The retention of backups: which a node keeps, and which it copies or removes.
+#
+# Each node decides by the files that it has, never by what is missing in Consul. So no backup is
+# deleted because Consul has lost its data or was restored to older data.
+
+#: Pairs of a period, as a format of strftime, and a count. The newest backup of each of the last 7
+#: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
+#: allow all of them, they have priority in this order.
+PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
+#: The storage keeps all backups of two days. The rest is for a clock that jumps.
+LAST_DAYS_S = 2.5 * DAY_S
+#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
+SMALLER_SIZE_DELAY_S = 7 * DAY_S
+
+
+def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
+    """Return the names of the backups to keep; the newest is kept however large it is."""
+    newest_first = backup_names(sizes)[::-1]
+    by_priority: list[str] = []
+    for pattern, count in PERIODS:
+        newest_by_period: dict[str, str] = {}
+        for name in newest_first:
+            newest_by_period.setdefault(time.strftime(pattern, time.gmtime(taken_at(name))), name)
+        by_priority += list(newest_by_period.values())[:count]
+    retained_names: set[str] = set()
+    total_bytes = 0
+    for name in dict.fromkeys(by_priority):
+        total_bytes += sizes[name]
+        if retained_names and total_bytes > max_bytes:
+            break
+        retained_names.add(name)
+    return retained_names
+
+
+def retained_of_periods(times: Sequence[float], now: float) -> set[int]:
+    """Return the positions of the backups that the storage keeps for PERIODS.
+
+    They are given in the order in which they were taken. One from the future stays, and displaces
+    no other.
+    """
+    kept = {position for position, at in enumerate(times) if at > now}
+    last_first = [position for position in reversed(range(len(times))) if position not in kept]
+    for pattern, count in PERIODS:
+        last_by_period: dict[str, int] = {}
+        for position in last_first:
+            period = time.strftime(pattern, time.gmtime(times[position]))
+            last_by_period.setdefault(period, position)
+        kept.update(list(last_by_period.values())[:count])
+    return kept
+
+
+def of_last_days(times: Sequence[float], every_s: int) -> set[int]:
+    """Return the positions of the backups of LAST_DAYS_S, given as for `retained_of_periods`.
+
+    No gap between two counts for more than the schedule has. So none is removed early because the
+    clock has jumped, or the machine was off.
+    """
+    kept = set()
+    age_s = 0.0
+    for position in reversed(range(len(times))):
+        kept.add(position)
+        if age_s > LAST_DAYS_S:
+            break
+        age_s += min(abs(times[position] - times[position - 1]), every_s or HOUR_S)
+    return kept
+
+
+def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:
+    """Whether a node stores copies of the backups: all servers do, and a few workers."""
+    return spec.is_server or node in index.replica_holders
+
+
+def backups_to_copy(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str]
+) -> list[StoredBackup]:
+    """Return the backups that a replica holder lacks and would keep, the newest first."""
+    missing = [each for each in reversed(index.backups) if each.name not in local_names]
+    if not missing:
+        return []
+    sizes = dict.fromkeys(local_names, 0) | {each.name: each.size for each in index.backups}
+    retained_names = retained(sizes, spec.backups.size_bytes)
+    return [each for each in missing if each.name in retained_names]
+
+
+def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
+    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
+    names = backup_names(local_names)
+    if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
+        return []
+    return names

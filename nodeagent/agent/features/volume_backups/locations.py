@@ -1,0 +1,256 @@
+"""The step `locations`: records on which node each volume lives, as a label of that node.
+
+Each node publishes the names of its volumes. One server sets the label when a service first uses a
+volume, moves it after a restore, and reports what contradicts it (shared/volume_locations.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords
+from nodeagent.agent.steps import acting_server
+from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.core import json_records
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import ABSENT, Entries, Entry
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared import volume_locations
+from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import (
+    LocalVolumes,
+    Location,
+    LocationHistory,
+    VolumeRestore,
+    location_constraint,
+    location_label,
+)
+from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.volume_locations import DataProblem, Locations
+from nodeagent.spec.spec import NodeSpec
+
+SUMMARY = "this node has reported its volumes"
+MAX_REPORTED = 2000  # volumes of one node
+_ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
+
+
+@frozen_dataclass
+class LocationsState:
+    """This node's volumes, and on the server that sets labels, the whole cluster."""
+
+    node: str
+    volumes: tuple[str, ...] | None  # None: they are not known
+    published: Entry
+    cluster: tuple[MembersState, Locations] | None = None
+
+
+def observe(spec: NodeSpec, host: Host) -> LocationsState:
+    node, keys = host.network.hostname(), KvKeys(spec.key_prefix)
+    published = host.consul.get(keys.node_prefix(node)).get(keys.local_volumes(node), ABSENT)
+    state = LocationsState(node, None, published)
+    with contextlib.suppress(HostError):  # a volume plugin may hang
+        state = replace(state, volumes=_own_volumes(host))
+    cluster = acting_server.observe_on_drain_server(spec, host)
+    if cluster is None:
+        return state
+    return replace(state, cluster=(cluster, read_locations(spec, host, cluster.entries)))
+
+
+def read_locations(spec: NodeSpec, host: Host, entries: Entries) -> Locations:
+    """Read the Swarm on a manager. Its tasks are listed only if a service has such a volume."""
+    services = host.engine.swarm_services()
+    has_volumes = any(map(backup_volumes.single_volumes, services))
+    tasks = host.engine.swarm_service_tasks() if has_volumes else ()
+    swarm = SwarmListing(services, tasks, host.engine.swarm_nodes())
+    return Locations(swarm, KvKeys(spec.key_prefix), entries)
+
+
+def _own_volumes(host: Host) -> tuple[str, ...]:
+    """Return the named local volumes, except those whose directory is blocked."""
+    names = [
+        volume["Name"]
+        for volume in host.engine.volumes()
+        if volume.get("Driver") == "local" and not _ANONYMOUS_VOLUME.fullmatch(volume["Name"])
+        if host.files.exists(Path(volume.get("Mountpoint") or "/"))
+    ]
+    return tuple(sorted(names)[:MAX_REPORTED])
+
+
+def diff(spec: NodeSpec, state: LocationsState) -> Plan:
+    keys = KvKeys(spec.key_prefix)
+    if state.volumes is not None:
+        text = json_records.dump(LocalVolumes(state.volumes))
+        if text != state.published.value:
+            key, reason = keys.local_volumes(state.node), "report which volumes this node has"
+            return change(UpdateRecord(key, text, state.published.index, reason))
+    if state.cluster is None:
+        return done(SUMMARY)
+    cluster, locations = state.cluster
+    if changes := list(_Recorder(cluster, locations).changes()):
+        return change(*changes)
+    problems = volume_locations.find_problems(locations, holds.directory_name(spec))
+    if notice := _notice(problems):
+        return done(notice, notice=notice)
+    return done(SUMMARY)
+
+
+def _notice(problems: Sequence[DataProblem]) -> str:
+    """A status line has room for one of them. A volume that is lost comes with its restore."""
+    if not problems:
+        return ""
+    first = problems[0]
+    command = "".join(f": {fix.command}" for fix in first.fix if first.kind == "lost")
+    which = f"this and {len(problems) - 1} more" if problems[1:] else "this"
+    return f"{safe_line(first.message)} (nodeagent diagnose explains {which}){command}"
+
+
+@frozen_dataclass
+class _Recorder:
+    """Plans the changes of the labels, and of the history once the labels are right."""
+
+    cluster: MembersState
+    locations: Locations
+
+    def changes(self) -> Iterator[Change]:
+        locations = self.locations
+        restore = next(iter(locations.unapplied_restores), None)
+        if restore is None:
+            wanted = {volume: self._wanted_nodes(volume) for volume in locations.volumes}
+        else:
+            wanted = self._nodes_after(restore)
+        if changes := list(self._label_changes(wanted)):
+            yield from changes
+            return
+        volumes = {volume: self._remembered(volume) for volume in locations.volumes}
+        ids = [each.id for each in locations.restores if each.id in locations.history.restore_ids]
+        if restore is not None:
+            ids.append(restore.id)
+            lost = None if restore.forgets else Location(restore.node, "", restore.consul_id)
+            volumes |= {volume: lost for volume, nodes in wanted.items() if not nodes}
+        history = LocationHistory({name: at for name, at in volumes.items() if at}, tuple(ids))
+        key = locations.keys.volume_locations
+        entry, text = self.cluster.entry(key), json_records.dump(history)
+        if entry.value != text and (entry.value or history.volumes or locations.restores):
+            yield UpdateRecord(key, text, entry.index, "remember on which node each volume is")
+
+    def _wanted_nodes(self, volume: str) -> list[SwarmNode]:
+        locations = self.locations
+        nodes, last = locations.nodes_of(volume), locations.location_of(volume)
+        if last and locations.is_lost(last):  # the same machine may have joined the Swarm again
+            entry = self._entry_of(last.node, last.machine_id) if last.machine_id else None
+            return [entry] if entry and entry.state == "ready" else nodes
+        if locations.is_being_restored(volume):
+            return nodes
+        if not nodes:
+            candidates = locations.candidates(volume)
+            return candidates if len(candidates) == 1 and self._have_all_reported else []
+        return [node for node in nodes if not self._is_deleted(volume, node)]
+
+    @cached_property
+    def _have_all_reported(self) -> bool:
+        """A node of an earlier release may have a copy that nothing else shows."""
+        names = self.cluster.alive.intersection(self.cluster.registered)
+        return all(self.locations.keys.local_volumes(n) in self.cluster.entries for n in names)
+
+    def _is_deleted(self, volume: str, node: SwarmNode) -> bool:
+        """Whether the owner has removed both the volume and its services."""
+        reported = self.locations.reported_volumes(node)
+        last = self.locations.location_of(volume)
+        if reported is None or volume in reported or not (last and last.was_reported):
+            return False
+        services = {service.name: service for service in self.locations.swarm.services}
+        return not backup_volumes.users(services, [volume])
+
+    def _nodes_after(self, restore: VolumeRestore) -> dict[str, list[SwarmNode]]:
+        """Return the nodes that are to have the label of each of its volumes that has a record."""
+        if restore.forgets:
+            return self._nodes_after_giving_up(restore.forgets)
+        locations, wanted = self.locations, {}
+        target = self._entry_of(restore.node, restore.consul_id)
+        replaced = (restore.node, restore.source, restore.repository.rpartition("-")[0])
+        for volume in restore.names:
+            users = {service.name for service in locations.users.get(volume, ())}
+            is_unused = not restore.services and locations.is_recorded(volume)
+            if not (is_unused or users.intersection(restore.services)):
+                continue
+            nodes = locations.nodes_of(volume) if users.difference(restore.services) else []
+            wanted[volume] = [node for node in nodes if node.name not in replaced]
+            wanted[volume] += [target] if target else []
+        return wanted
+
+    def _nodes_after_giving_up(self, volumes: Sequence[str]) -> dict[str, list[SwarmNode]]:
+        """The label goes to where a service runs, or else to a node that it may run on.
+
+        Without a label, a service that is pinned to the volume could never start.
+        """
+        swarm, wanted = self.locations.swarm, {}
+        for volume in volumes:
+            users = self.locations.users.get(volume, [])
+            ids = {service.id for service in users}
+            running = {t.node_id for t in swarm.tasks if t.service_id in ids and t.is_running}
+            suitable = holds.suitable_nodes(users, swarm.nodes) if users else []
+            nodes = [
+                node for node in swarm.nodes if node.state == "ready" and node.name in suitable
+            ]
+            pin = location_constraint(volume)
+            is_pinned = any(pin in each.template.constraints for each in users)
+            nodes.sort(key=lambda node: (node.id not in running, node.role, node.name))
+            wanted[volume] = [each for each in nodes[:1] if is_pinned or each.id in running]
+        return wanted
+
+    def _entry_of(self, node: str, machine_id: str) -> SwarmNode | None:
+        """Return a machine's node in the Swarm; None if another machine has its name now."""
+        if machine_id and self._machine_id(node) not in ("", machine_id):
+            return None
+        entries = self.cluster.swarm_entries(node)
+        return min(entries, key=lambda entry: entry.state != "ready", default=None)
+
+    def _machine_id(self, node: str) -> str:
+        ids = (each.node_id for each in self.cluster.members if each.name == node and each.alive)
+        return next(ids, "")
+
+    def _label_changes(self, wanted: Mapping[str, Sequence[SwarmNode]]) -> Iterator[Change]:
+        """Labels are added before others are removed, so that no volume is without one."""
+        added, removed = [], []
+        for node in self.locations.swarm.nodes:
+            here = {location_label(volume) for volume, nodes in wanted.items() if node in nodes}
+            stale = (set(map(location_label, wanted)) - here) & node.labels.keys()
+            if here - node.labels.keys():
+                labels = {**dict.fromkeys(sorted(here), "true"), **node.labels}
+                reason = f"record that {node.name} has the live copy of a volume"
+                added.append(SetSwarmNode(node, node.availability, labels, reason))
+            elif stale:
+                labels = {name: text for name, text in node.labels.items() if name not in stale}
+                reason = f"record that {node.name} no longer has the live copy of a volume"
+                removed.append(SetSwarmNode(node, node.availability, labels, reason))
+        return iter(added or removed)
+
+    def _remembered(self, volume: str) -> Location | None:
+        """Return a volume's location, with what identifies its machine for as long as that runs."""
+        location = self.locations.location_of(volume)
+        node = self.locations.node_at(location) if location else None
+        if location is None or node is None or self.locations.is_lost(location):
+            return location
+        machine_id = location.machine_id or self._machine_id(node.name)
+        if node.state != "ready" or machine_id != self._machine_id(node.name):
+            return location
+        records = ClusterRecords(self.locations.keys, self.cluster.entries, {})
+        reported = self.locations.reported_volumes(node) or ()
+        was_reported = location.was_reported or volume in reported
+        repository = records.repository_of(node.name)
+        return Location(node.name, node.id, machine_id, repository, was_reported)
+
+
+STEP = Step("locations", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,0 +1,213 @@
+"""A node's part of a restore: downloads its volumes beside their places, and exchanges them.
+
+Nothing is exchanged before all is downloaded. Then all places are blocked, and only then does each
+get its new directory. So a container has either all of the old files or all of the new ones, even
+after a power cut, and the old ones are kept. After a kill, the inode of a volume's directory shows
+whether its exchange has happened.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from nodeagent.agent.features.volume_backups import local_volumes
+from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
+from nodeagent.core.errors import CommandFailed, HostError
+from nodeagent.core.quantities import format_size, format_time
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import Mount
+from nodeagent.machine.volumes import directories
+from nodeagent.machine.volumes.containers import VolumeEngine
+from nodeagent.machine.volumes.restic import SPARSE_SINCE, UPDATE_SINCE, Restic
+from nodeagent.shared.records.volume_records import (
+    Download,
+    GrantedRestore,
+    RestoreResult,
+    VolumeBackup,
+    WantedVolume,
+)
+from nodeagent.shared.reports.restore_list import consequence
+
+_VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
+_BY_HAND = "restore it with restic itself"
+
+
+class DamagedBackup(HostError):
+    """The storage answers, but a backup cannot be restored from it."""
+
+
+@dataclass
+class NodeRestore:
+    """The work on one restore. `save` makes the result so far durable; methods raise HostError."""
+
+    host: Host
+    engine: VolumeEngine
+    id: str
+    result: RestoreResult
+    save: Callable[[RestoreResult], None]
+
+    def download(self, granted: GrantedRestore, restic: Restic) -> None:
+        """Download the volumes; those that a killed job has finished stay as they are."""
+        wanted = [(volume, volume.backup) for volume in granted.volumes if volume.backup]
+        outdated = [(volume, b) for volume, b in wanted if not self._has_download(volume.name, b)]
+        existing = self.engine.volumes_by_name()
+        places = {volume.name: self._find_place(volume) for volume, _ in wanted}
+        for name, place in places.items():
+            if name not in self.result.downloads:
+                is_created = name not in existing and not local_volumes.is_bind(name)
+                self._record_download(name, Download(str(place), 0, "", is_created=is_created))
+        if granted.keeps_existing and all(_is_of(backup, places[v.name]) for v, backup in wanted):
+            lines = [f"{name} is still there, and is newer than its backup" for name in places]
+            self._record(state="done", message="\n".join(lines), downloads={})
+            return
+        if outdated and self.result.state != "downloaded":  # else it has only just answered
+            restic.try_reading()
+        for volume, backup in outdated:
+            self._download(volume.name, backup, restic, is_precopy=granted.is_precopy)
+        self._record(state="downloaded")
+
+    def _has_download(self, name: str, backup: VolumeBackup) -> bool:
+        download = self.result.downloads.get(name)
+        return bool(
+            download and download.inode and download.snapshot_id in ("", backup.snapshot_id)
+        )
+
+    def _find_place(self, volume: WantedVolume) -> Path:
+        name, mount = volume.name, Mount(volume.mount)
+        if local_volumes.is_bind(name):
+            path = local_volumes.place_of(Path(name))
+        elif _VOLUME_NAME.fullmatch(name):
+            existing = self.engine.volumes_by_name().get(name)
+            if existing and not mount.volume_labels.items() <= existing.labels.items():
+                self._create_again_if_blocked(name, mount, existing.path)
+            existing = self.engine.create_volume(name, mount) if existing is None else existing
+            if existing.is_device:
+                raise HostError("restore", name, "it is a device", _BY_HAND)
+            path = local_volumes.place_of(existing.path)
+        else:
+            raise HostError("restore", repr(name), "it is no name of a volume")
+        if directories.is_mount_point(path):
+            raise HostError("restore", path, "it is a mount point", _BY_HAND)
+        return path
+
+    def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:
+        """A blocked volume has only those of its labels that all workers may read."""
+        with local_volumes.exchange_lock(self.host):
+            others = set(self.host.files.names(path.parent)) - {path.name}
+            if local_volumes.is_blocked(path) and others == {
+                path.name + local_volumes.EMPTY_SUFFIX
+            }:
+                self.engine.remove_volume(name)
+                self.engine.create_volume(name, mount)
+                local_volumes.block_if_empty(self.host, path)
+
+    def _download(
+        self, name: str, backup: VolumeBackup, restic: Restic, *, is_precopy: bool
+    ) -> None:
+        """A newer restic brings an earlier download up to date. An older one starts again."""
+        earlier, version = self.result.downloads[name], restic.version()
+        files, download = self.host.files, self._beside(Path(earlier.place), "download")
+        self._record_download(name, replace(earlier, inode=0, snapshot_id=backup.snapshot_id))
+        options = ["--delete"]
+        if not earlier.inode or version < UPDATE_SINCE:
+            files.remove_tree(download)
+            options = ["--sparse"] if version >= SPARSE_SINCE else []
+            size = backup.size if options and backup.size >= 0 else restic.size(backup.snapshot_id)
+            missing = size + MIN_FREE_BYTES - files.free_bytes(download)
+            if missing > 0:
+                cause = f"it needs {format_size(missing)} more in {download.parent}"
+                raise HostError("restore", name, cause)
+        if is_precopy and version < UPDATE_SINCE:
+            return
+        files.make_private_directory(download)
+        try:
+            restic.restore(backup.snapshot_id, download, *options)
+        except CommandFailed as error:
+            restic.try_reading()  # which raises if the storage is the cause
+            is_full = files.free_bytes(download) < MIN_FREE_BYTES
+            raise (HostError if is_full else DamagedBackup)("restore", name, error.cause) from error
+        stored = [download / each for each in files.names(download)]
+        if len(stored) != 1 or not directories.is_plain(stored[0]):
+            raise DamagedBackup("restore", name, "its snapshot is not that of one volume")
+        directories.flush(download)
+        line = f"{name} is back, as it was on {format_time(backup.taken_at)}"
+        if backup.consistency != "consistent":
+            line += f"; that backup {consequence(backup)}"
+        done = replace(self.result.downloads[name], inode=directories.inode(stored[0]), line=line)
+        self._record_download(name, done)
+
+    def exchange(self) -> dict[str, str]:
+        """Put the downloads in their places; return `VolumeBackup.created` of each, by name."""
+        if self.result.state != "exchanging":
+            self._record(state="exchanging", exchanged_at=self.host.clock.now())
+        downloads = self.result.downloads
+        places = {name: Path(download.place) for name, download in downloads.items()}
+        with local_volumes.exchange_lock(self.host):
+            left = [
+                name for name in places if directories.inode(places[name]) != downloads[name].inode
+            ]
+            new = {name: self._downloaded(name, places[name]) for name in left}
+            for name in left:
+                self._set_aside(places[name])
+            for name in left:
+                directories.exchange(new[name], places[name])
+        for name in places:  # a container keeps the directory that it has mounted
+            for container in local_volumes.users(name, self.engine.containers()):
+                self.engine.restart(container)
+        lines = [self._clean_up(places[name], downloads[name].line) for name in places]
+        self.result = replace(self.result, message="\n".join(lines))
+        return {name: directories.created(place) for name, place in places.items()}
+
+    def _downloaded(self, name: str, place: Path) -> Path:
+        download = self._beside(place, "download")
+        names = self.host.files.names(download)
+        if not names:
+            raise HostError("restore", name, "its download was removed")
+        return download / names[0]
+
+    def _set_aside(self, place: Path) -> None:
+        if not local_volumes.is_blocked(place):
+            host, aside = self.host, self._beside(place, "before-restore")
+            host.files.make_private_directory(aside)
+            host.files.move(place, aside / place.name)
+            local_volumes.block_volume(host, place)
+
+    def _clean_up(self, place: Path, line: str) -> str:
+        """Return the line for the owner."""
+        files, aside = self.host.files, self._beside(place, "before-restore")
+        files.remove_tree(self._beside(place, "download"))
+        if files.exists(aside / place.name) and not directories.is_empty(aside / place.name):
+            return f"{line}. What it had before is in {aside / place.name}"
+        files.remove_tree(aside)
+        return line
+
+    def discard(self) -> None:
+        """Remove the downloads, and the empty volumes that were created for them."""
+        for name, download in self.result.downloads.items():
+            place = Path(download.place)
+            self.host.files.remove_tree(self._beside(place, "download"))
+            is_unused = directories.is_empty(place) or local_volumes.is_blocked(place)
+            if download.is_created and is_unused:
+                self.engine.remove_volume(name)
+
+    def _record_download(self, name: str, download: Download) -> None:
+        self._record(downloads={**self.result.downloads, name: download})
+
+    def _beside(self, place: Path, purpose: str) -> Path:
+        return local_volumes.beside(place, purpose, self.id)
+
+    def _record(self, **values: Any) -> None:
+        self.result = replace(self.result, **values)
+        self.save(self.result)
+
+
+def _is_of(backup: VolumeBackup, place: Path) -> bool:
+    """Whether a directory is the one that was backed up, and has not been emptied."""
+    if not directories.is_plain(place) or directories.is_empty(place):
+        return False
+    created = directories.created(place)
+    return created == backup.created if backup.created else float(created) < backup.taken_at + 1

@@ -1,0 +1,259 @@
+"""Opens a repository from a node, creates it once, and does the daily work on it.
+
+That work is the retention, and reading a part of the data. Neither is a part of a backup: storage
+that refuses to delete takes backups all the same.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodeagent.agent.features.cluster_backups import schedule
+from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
+from nodeagent.agent.features.volume_backups import schedule as volumes_schedule
+from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import CommandFailed, HostError, RefusedError
+from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.redaction import shorten
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.linux.apt import Apt
+from nodeagent.machine.model import Op
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.volumes.restic import NoRepository, Restic, packages_for
+from nodeagent.shared.backups import choice, contents, storage
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
+from nodeagent.shared.backups.storage import ClusterBackup, Storage
+from nodeagent.shared.records.volume_records import (
+    Credentials,
+    RepositoryMaintenance,
+    RepositoryProblem,
+    VolumeBackup,
+)
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.spec import NodeSpec, Spec
+
+PARTS = 30  # of a repository's data, of which one is read each day
+RETRY_S = HOUR_S  # for the daily work, if the storage is away
+MAX_ERROR_CHARACTERS = 400
+# The words of the kernel, of SFTP, of rest-server, and of S3 and its like.
+_FULL = re.compile(r"(?i)no space left|quota|insufficient storage|storage ?full|cap exceeded")
+# `restic check` ends with "contains errors" even if it could only not download a file. Its first
+# line, which the error includes, is then a failed request. Missing and truncated packs are reported
+# before any download. Wrong content and a disk's read error are damage, even if restic retries.
+_FAILED_REQUEST = re.compile(
+    r"\) returned error, retrying after \S+ (?!.*(invalid data|input/output error))(?P<reason>.*)"
+)
+
+
+def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic:
+    """Install what is missing, and return the storage. Each use of restic begins here."""
+    address = spec.backups.volumes.repository or ""
+    Apt(host.clock).install_missing({**packages_for(address), "rsync": "rsync"})
+    restic = storage.with_credentials(address, credentials)
+    return replace(restic, cache=paths.RESTIC_CACHE, is_read_only=spec.rehearsal)
+
+
+def _storage_for(
+    spec: Spec, host: Host, keys: ServerSecrets, credentials: Mapping[str, str]
+) -> Storage:
+    """Return all repositories, on a server."""
+    key = contents.encryption_key(keys, host.pki)
+    restic = restic_for(spec, host, credentials)
+    return Storage(restic, keys, lambda path: contents.read(LocalBackupTools(), path, key))
+
+
+def prepare(host: Host, restic: Restic) -> None:
+    """Make a repository ready for a backup, and create it if this node has never found it there.
+
+    One that has vanished is an error: the storage may have lost a disk, or not be mounted.
+    """
+    name = hashlib.sha256(restic.address.encode()).hexdigest()[:16]
+    record = paths.KNOWN_REPOSITORIES / name
+    try:
+        restic.remove_stale_locks()
+    except NoRepository as error:
+        if host.files.exists(record):
+            cause = f"it is gone from the storage: {error.cause}"
+            node = host.network.hostname()
+            hint = f"if it is lost for good, begin a new one with this on {node}: sudo rm {record}"
+            raise HostError("open", "restic's repository", cause, hint) from error
+        restic.create()
+    if not host.files.exists(record):
+        host.files.write(record, "", 0o600)
+
+
+def problem_in(error: HostError) -> RepositoryProblem:
+    """Return what an error says about the repository; "" if it may be about one volume."""
+    if not error.target.startswith("restic"):
+        return ""
+    if "already locked" in error.cause:
+        return "locked"
+    if _FULL.search(error.cause):
+        return "full"
+    is_opening = error.target in ("restic list", "restic init", "restic's repository")
+    return "unreachable" if is_opening else ""
+
+
+# -- the daily work
+
+
+def maintain(
+    host: Host,
+    restic: Restic,
+    last: RepositoryMaintenance,
+    find_expired: Callable[[], Sequence[str]],
+) -> RepositoryMaintenance:
+    """Remove the expired snapshots, and read the next part. A damaged part is read again."""
+    now = host.clock.now()
+    try:
+        prepare(host, restic)
+    except HostError as error:
+        return replace(last, at=now - DAY_S + RETRY_S, error=_describe(error))
+    done = replace(last, at=now, error=forget(restic, find_expired))
+    try:
+        restic.check(last.parts_read % PARTS + 1, PARTS)
+    except HostError as error:
+        if failed := _FAILED_REQUEST.search(error.cause):
+            note = f"the daily check is incomplete, because a request failed: {failed['reason']}"
+            return replace(done, error=shorten(note, MAX_ERROR_CHARACTERS))
+        if isinstance(error, CommandFailed) and "errors" in error.cause:
+            return replace(done, damage=shorten(error.cause, MAX_ERROR_CHARACTERS))
+        return replace(done, error=_describe(error))
+    return replace(done, parts_read=last.parts_read + 1, damage="")
+
+
+def forget(restic: Restic, find_expired: Callable[[], Sequence[str]]) -> str:
+    """Remove the expired snapshots; return why that has failed, or ""."""
+    try:
+        if snapshot_ids := find_expired():
+            restic.forget(snapshot_ids)
+    except HostError as error:
+        return f"old backups are not removed: {_describe(error)}"
+    return ""
+
+
+def _describe(error: HostError) -> str:
+    return shorten(str(error), MAX_ERROR_CHARACTERS)
+
+
+def expired_of_cluster(
+    backups: Sequence[ClusterBackup], lineage: str, every_s: int, now: float
+) -> list[str]:
+    """Return the snapshots that a cluster may remove. Those of any other cluster stay."""
+    own = [backup for backup in backups if backup.lineage == lineage]
+    times = [backup.taken_at for backup in own]
+    kept = schedule.retained_of_periods(times, now) | schedule.of_last_days(times, every_s)
+    return [backup.snapshot_id for position, backup in enumerate(own) if position not in kept]
+
+
+def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float) -> list[str]:
+    """Return the snapshots that a node may remove from its repository, given the oldest first.
+
+    What stays of a volume stays of those that a restore needs with it, too.
+    """
+    all_runs = choice.runs(backups)
+    recent = schedule.of_last_days([run.taken_at for run in all_runs], every_s)
+    kept = {backup for position in recent for backup in all_runs[position].backups.values()}
+    for name in {backup.volume for backup in backups}:
+        companions = _companions(name, backups)
+        runs = choice.runs([backup for backup in backups if backup.volume in companions])
+        runs = [run for run in runs if name in run.backups]
+        for run in _kept_runs(runs, now):
+            kept.update(run.backups.values())
+    return [backup.snapshot_id for backup in backups if backup not in kept]
+
+
+def _companions(name: str, backups: Sequence[VolumeBackup]) -> set[str]:
+    """Return the names of a volume and of those that have shared a pause or a service with it."""
+    own = [backup for backup in backups if backup.volume == name]
+    services = {service for backup in own for service in backup.services}
+    names = {other for backup in own for other in (name, *backup.stored_with)}
+    return names | {backup.volume for backup in backups if services.intersection(backup.services)}
+
+
+def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
+    """Return those of each period, and the last one before a volume was made anew or emptied.
+
+    Consistent runs count apart from the others, and so do those that lack a volume or have a role.
+    """
+    kinds: dict[object, list[choice.Run]] = {}
+    for run in runs:
+        roles = frozenset(each.role for each in run.backups.values())
+        if "precopy" not in roles:
+            kinds.setdefault((run.is_consistent, frozenset(run.backups), roles), []).append(run)
+    kept = []
+    for own in kinds.values():
+        kept += [
+            own[each] for each in schedule.retained_of_periods([run.taken_at for run in own], now)
+        ]
+        for directories, last in {frozenset(run.directories): run for run in own}.items():
+            same = [run for run in own if run.directories == directories]
+            kept += [last, *[run for run in same if _has_shrunk(last, run)][-1:]]
+    return kept
+
+
+def _has_shrunk(run: choice.Run, earlier: choice.Run) -> bool:
+    return any(choice.is_much_smaller(b, earlier.backups[b.volume]) for b in run.backups.values())
+
+
+# -- Stores the cluster's own backups beside those of the volumes, and tries storage that is new.
+
+
+def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = None) -> Storage:
+    """Return the storage, by default with the cluster's credentials; raises RefusedError."""
+    keys = load_node_secrets(spec, host)
+    if not isinstance(keys, ServerSecrets):
+        raise RefusedError("only a server can open all of the storage: run it on one")
+    if not spec.backups.volumes.repository:
+        raise RefusedError(
+            "there is no storage to restore from: the spec has no backups.volumes.repository. "
+            "This lists the backups that the nodes keep: nodeagent backup"
+        )
+    files = credentials.files if credentials else ClusterRecords.read(spec, host).credentials
+    return _storage_for(spec, host, keys, files)
+
+
+def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
+    """Store a backup, and do the daily work on that repository; raises HostError.
+
+    The caller holds the cluster's claim, so no other server writes there meanwhile.
+    """
+    opened = open_storage(spec, host)
+    restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
+    prepare(host, restic)
+    stored = opened.read_cluster(is_complete=False).cluster
+    if not any(each.name == file.name for each in stored):
+        serial = 1 + max((each.serial for each in stored), default=0)
+        tags = storage.cluster_tags(manifest, file.stat().st_size, serial)
+        if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
+            raise HostError("run", "restic backup", f"it could not read {file}")
+
+    def find_expired() -> list[str]:
+        backups, every_s = opened.read_cluster().cluster, spec.backups.every_s
+        return expired_of_cluster(backups, records.lineage(host), every_s, now)
+
+    records, now = ClusterRecords.read(spec, host), host.clock.now()
+    maintenance = records.maintenance.continued_for(restic.address, now)
+    if volumes_schedule.is_maintenance_due(maintenance, now):
+        maintenance = maintain(host, restic, maintenance, find_expired)
+    if maintenance != records.maintenance:
+        key = records.keys.storage_maintenance
+        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
+
+
+def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str) -> None:
+    """Read and write at an address, with these credentials or the cluster's; raises HostError."""
+    volumes = replace(spec.backups.volumes, repository=address)
+    spec = replace(spec, backups=replace(spec.backups, volumes=volumes))
+    credentials = json_records.parse(Credentials, credentials_json)
+    restic = open_storage(spec, host, credentials).repository(CLUSTER_REPOSITORY)
+    if spec.rehearsal:
+        restic.try_reading()
+        return
+    prepare(host, restic)
+    restic.try_writing()

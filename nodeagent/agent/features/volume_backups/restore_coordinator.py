@@ -1,0 +1,697 @@
+"""A server's view of all nodes' volumes, and its part in their restore."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import PurePosixPath
+
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cluster_changes import (
+    DeleteKeys,
+    SetSwarmNode,
+    UpdateRecord,
+    UpdateService,
+)
+from nodeagent.core import json_records
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import ABSENT, Entries
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
+from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups.backup_names import lineage_id, repository_name
+from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_single
+from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
+from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.backup_records import RestoreRecord
+from nodeagent.shared.records.kv_keys import KvKeys, records_below
+from nodeagent.shared.records.volume_records import (
+    FORMAT,
+    AwaitedVolume,
+    AwaitedVolumes,
+    Credentials,
+    NodeVolumes,
+    RepositoryMaintenance,
+    RepositoryRecord,
+    RestoreResult,
+    SaveResult,
+    VolumeBackup,
+    VolumeReport,
+    VolumeRestore,
+    VolumeState,
+    WantedVolume,
+)
+from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.volume_locations import Locations
+from nodeagent.spec.spec import NodeSpec
+
+# -- A server's part of a restore of volumes: takes it through its states, and holds its services.
+#
+# A service is held by one more constraint, which only the nodes meet that have its data. The
+# servers put it back if a deployment removes it, and remove it once the tasks run. A restored Swarm
+# starts with these constraints. For the moments in which a service lacks it, the servers also
+# publish which volumes are awaited, and the nodes keep containers from mounting those
+# (local_volumes.py).
+#
+# Before volumes are replaced, the node that has them (the source) sets them aside and backs them
+# up. A move is a restore of that backup onto another node. If anything fails before `done`, the
+# source puts its volumes back.
+#
+# Every server makes the same changes, by compare-and-set.
+
+MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
+UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
+KEEP_ENDED_S = DAY_S
+RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
+_NOT_SET_ASIDE = ("pending", "copied")
+
+
+@frozen_dataclass
+class SwarmLookup(SwarmListing):
+    """What a manager lists, with the look-ups that restores need."""
+
+    @classmethod
+    def read(cls, host: Host) -> SwarmLookup:
+        engine = host.engine
+        return cls(engine.swarm_services(), engine.swarm_service_tasks(), engine.swarm_nodes())
+
+    @property
+    def by_name(self) -> dict[str, SwarmService]:
+        return {service.name: service for service in self.services}
+
+    def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
+        """Return the services that a restore holds. An update would run a job once more."""
+        return [each for each in self.services if each.name in restore.services and not each.is_job]
+
+    def ready_node(self, name: str) -> SwarmNode | None:
+        return next(
+            (each for each in self.nodes if (each.name, each.state) == (name, "ready")), None
+        )
+
+    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
+        """Return its tasks that the Swarm has given a node, and has not given up."""
+        own = [task for task in self.tasks if task.service_id == service.id]
+        return [task for task in own if task.is_wanted and task.node_id]
+
+    def running_tasks(self, service: SwarmService) -> list[SwarmTask]:
+        return [task for task in self.tasks_of(service) if task.is_running]
+
+    def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
+        """Return the ready nodes that have a task of it."""
+        ids = {task.node_id for task in self.tasks_of(service)}
+        return [node for node in self.nodes if node.id in ids and node.state == "ready"]
+
+
+def services_with_data(swarm: SwarmLookup, locations: Locations, node_id: str) -> tuple[str, ...]:
+    """Return the services whose data is on this node: by the record, or else by their tasks.
+
+    Earlier tasks count only for a service that has none on a node now, as when its node is down.
+    Those of a held one may have failed on nodes that lack its data.
+    """
+    names = []
+    for service in swarm.services:
+        if service.is_job or not backed_up_mounts(service):
+            continue
+        if location := locations.location_of_service(service):
+            names += [service.name] if location.swarm_id == node_id else []
+            continue
+        tasks = [task for task in swarm.tasks if task.service_id == service.id and task.node_id]
+        earlier = [task for task in tasks if task.has_run or not is_held(service)]
+        if is_single(service):
+            earlier = sorted(earlier, key=lambda task: task.created_at)[-1:]
+        if any(task.node_id == node_id for task in swarm.tasks_of(service) or earlier):
+            names.append(service.name)
+    return tuple(sorted(names))
+
+
+def with_holds(
+    store: SwarmStore, services: Iterable[SwarmService], restores: Sequence[VolumeRestore]
+) -> SwarmStore:
+    """Return the store that a restored Swarm starts with, so that no task comes before a hold."""
+    for service in services:
+        own = [each for each in restores if service.name in each.services]
+        if own and not (service.is_job or is_held(service)):
+            store = store.with_constraint(service.id, constraint(service.name))
+        for node_id in {id_ for each in own for id_ in each.other_nodes.get(service.name, ())}:
+            store = store.with_node_label(node_id, f"{LABEL_PREFIX}{service.name}", LABEL_VALUE)
+    return store
+
+
+def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Change]:
+    """Return the next changes. Each kind waits for those before it, which it depends on."""
+    return (
+        [*_await_lost_volumes(records, swarm, now), *_advance_restores(records, swarm, now)]
+        or [*publish_awaited(records, records.restores, swarm), *_label_nodes(records, swarm)]
+        or list(_constrain_services(records, swarm, now))
+    )
+
+
+# -- the restores
+
+
+def _await_lost_volumes(
+    records: ClusterRecords, swarm: SwarmLookup, now: float
+) -> Iterator[Change]:
+    """Begin a restore for the volumes that a machine lacks which has a lost one's name.
+
+    It waits for the owner. A service with one task that runs elsewhere is left alone.
+    """
+    restores = []
+    active = [each for each in records.restores if each.state != "ended"]
+    locations = records.locations(swarm)
+    for repository, volume in records.lost_volumes():
+        if locations.location_of(volume.name) and not locations.is_unreachable(volume.name):
+            continue  # it has a live copy again, even if a move is blocking that
+        node, entry = records.nodes.get(repository.node), swarm.ready_node(repository.node)
+        if node is None or entry is None or volume.name not in node.blocked:
+            continue
+        if any(volume.name in each.names and each.node == repository.node for each in active):
+            continue
+        for service in backup_volumes.users(swarm.by_name, [volume.name]):
+            running_on = {task.node_id for task in swarm.running_tasks(service)}
+            others = {each.id for each in swarm.nodes_of(service) if each.id in running_on}
+            if not (is_single(service) and others):
+                names = backup_volumes.active_names([repository], repository.name)
+                shared = records.shared_storage(repository.node)
+                restore = VolumeRestore(
+                    id="",
+                    at=max(now, volume.taken_at),
+                    volumes=backup_volumes.of_service(service, names, shared),
+                    services=(service.name,),
+                    repository=repository.name,
+                    node=repository.node,
+                    consul_id=node.consul_id,
+                    is_awaited=True,
+                    other_nodes={service.name: tuple(sorted(others - {entry.id}))},
+                    replaces=(repository.name,),
+                )
+                restores.append(restore)
+    for restore in backup_volumes.merged(restores):
+        restore = replace(
+            restore, id=backup_volumes.new_id(restore.repository, restore.consul_id, restore.names)
+        )
+        reason = f"record that {restore.node} lacks the volumes of the machine that it replaces"
+        yield from records.write_restore(restore, reason)
+
+
+def _advance_restores(records: ClusterRecords, swarm: SwarmLookup, now: float) -> Iterator[Change]:
+    for restore in records.restores:
+        is_needed = restore.replaces or any(map(is_held, swarm.services_of(restore)))
+        if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
+            key = records.keys.volume_restore(restore.id)
+            yield DeleteKeys((key,), "forget a restore of volumes that has ended")
+        advanced = _advanced(restore, records, swarm, now)
+        if advanced.state != restore.state and restore.source:
+            advanced = replace(advanced, since=now)
+        if advanced != restore:
+            reason = f"record that a restore of volumes on {restore.node} is {advanced.state}"
+            yield from records.write_restore(advanced, reason)
+
+
+def _advanced(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup, now: float
+) -> VolumeRestore:
+    """Return a restore in the state that follows from the nodes' reports and the tasks."""
+    if restore.state == "done":
+        have_started = all(
+            _has_started(service, records, swarm) for service in swarm.services_of(restore)
+        )
+        return replace(restore, state="ended") if have_started else restore
+    if restore.state == "returning":
+        return _after_return(restore, records, swarm)
+    if not restore.is_running:
+        return restore
+    result, save = _result(restore, records), save_result(restore, records)
+    message = result.message[:MAX_MESSAGE_CHARACTERS]
+    if result.state == "done":
+        message = "\n".join(filter(None, (message, save.message[:MAX_MESSAGE_CHARACTERS])))
+        return replace(restore, state="done", message=message or "done", error="", fix=())
+    if result.state == "failed":
+        return failed(restore, safe_line(message), is_damaged=result.is_damaged)
+    if save.state == "failed":
+        error = f"on {restore.source}, nodeagent {safe_line(save.message)}"
+        return replace(failed(restore, error), is_save_error=True)
+    if node := _missing_node(restore, records, swarm):
+        return failed(restore, f"{node} has gone down")
+    if now - restore.since > RESPONSE_TIMEOUT_S and (node := _idle_node(restore, records)):
+        return failed(restore, f"the agent of {node} does not respond, or is paused")
+    return restore if restore.state == "exchanging" else _next_state(restore, records)
+
+
+def _next_state(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
+    """All restores of a batch stop their services together, and exchange together."""
+    batch = [each for each in records.restores if restore.batch and each.batch == restore.batch]
+    if errors := [each for each in batch if each.error and each.state != "downloading"]:
+        return failed(restore, f"the restore on {errors[0].node} has failed")
+    batch = batch or [restore]
+    if restore.state == "copying":
+        if save_result(restore, records).state != "copied":
+            return restore
+        return _with_saved(replace(restore, state="downloading"), records)
+    results = [_result(each, records).state for each in batch]
+    if not all(state in ("downloaded", "exchanging", "done") for state in results):
+        return restore
+    if all(save_result(each, records).state == "saved" for each in batch if each.source):
+        return _with_saved(replace(restore, state="exchanging", error=""), records)
+    return replace(restore, state="saving", error="")
+
+
+def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
+    """Add the source's backups. Root there writes these, so they cannot name another repository."""
+    repository = records.repository_of(restore.source) if restore.source else ""
+    saved: dict[str, VolumeBackup] = {}
+    for name, backup in save_result(restore, records).backups.items():
+        is_valid = (
+            re.fullmatch("[0-9a-f]{8,64}", backup.snapshot_id) and 0 < backup.taken_at < 2**33
+        )
+        if name in restore.names and is_valid:
+            saved[name] = replace(backup, volume=name, repository=repository)
+    if not restore.is_move:
+        return replace(restore, saved=tuple(saved.values()))
+    if missing := [name for name in restore.names if name not in saved]:
+        return failed(restore, f"{restore.source} has not stored {missing[0]}")
+    volumes = [replace(each, backup=saved[each.name]) for each in restore.volumes]
+    return replace(restore, volumes=tuple(volumes))
+
+
+def _idle_node(restore: VolumeRestore, records: ClusterRecords) -> str:
+    """Return the node that has not begun its part, although the services are stopped for it."""
+    if restore.state == "saving" and restore.source:
+        return restore.source if save_result(restore, records).state in _NOT_SET_ASIDE else ""
+    if restore.state != "exchanging" or not restore.changes_node:
+        return ""
+    result = _result(restore, records)
+    downloads = result.downloads.values()
+    final_ids = {each.backup.snapshot_id for each in restore.volumes if each.backup}
+    has_begun = restore.is_move and any(each.snapshot_id in final_ids for each in downloads)
+    return restore.node if result.state == "downloaded" and not has_begun else ""
+
+
+def _missing_node(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> str:
+    """Return a node that is down, if the other node's services would have to wait for it."""
+    if not restore.changes_node or (restore.state == "downloading" and not restore.is_move):
+        return ""
+    states = {node.state for node in swarm.nodes if node.name == restore.node}
+    if records.report_of(restore.node, restore.consul_id) is None or states <= {"down"}:
+        return restore.node
+    is_source_down = records.report_of(restore.source, restore.source_id) is None
+    return restore.source if is_source_down and restore.state != "exchanging" else ""
+
+
+def _result(restore: VolumeRestore, records: ClusterRecords) -> RestoreResult:
+    report = records.report_of(restore.node, restore.consul_id) or VolumeReport()
+    return report.restores.get(restore.id, RestoreResult())
+
+
+def save_result(restore: VolumeRestore, records: ClusterRecords) -> SaveResult:
+    report = records.report_of(restore.source, restore.source_id) or VolumeReport()
+    return report.saves.get(restore.id, SaveResult())
+
+
+def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> VolumeRestore:
+    """Return a restore that has failed. Its services run on, unless they lack their data."""
+    restore = replace(restore, error=error, is_damaged=is_damaged)
+    if restore.is_automatic and not is_damaged:  # its node tries again
+        return restore
+    if restore.source and restore.state in ("saving", "exchanging"):
+        return replace(restore, state="returning")
+    if restore.holds_services and (restore.is_awaited or restore.state != "saving"):
+        return replace(restore, state="waiting", is_awaited=True, is_automatic=False)
+    return replace(restore, state="ended", replaces=())
+
+
+def _after_return(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup
+) -> VolumeRestore:
+    """Hold the services until they run where they ran before, or they could start anywhere."""
+    if restore.source and save_result(restore, records).state != "returned":
+        return restore
+    if restore.is_awaited:
+        return replace(restore, state="waiting")
+    for service in swarm.services_of(restore):
+        before = restore.other_nodes.get(service.name, ())
+        tasks = [task for task in swarm.tasks if task.service_id == service.id]
+        is_back = any(_is_started(task) and task.node_id in before for task in tasks)
+        if before and (service.is_global or service.replicas) and not is_back:
+            return restore
+    return replace(restore, state="ended", replaces=())
+
+
+def _is_started(task: SwarmTask) -> bool:
+    """Whether it runs, or is meant to run only once and has done so."""
+    is_one_shot = task.template.restart_condition != "any"
+    return task.is_running or (is_one_shot and task.state == "complete")
+
+
+def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmLookup) -> bool:
+    """Whether its tasks run on its restored volumes. A task needs the label until it runs.
+
+    One that was killed for the exchange may still be listed, but has run since before that.
+    """
+    own = _holding(service, records.restores)
+    if any(restore.state != "done" for restore in own):
+        return False
+    exchanged_at = {}
+    for restore in own:
+        node = swarm.ready_node(restore.node)
+        exchanged_at[node.id if node else ""] = _result(restore, records).exchanged_at
+    ready = {node.id for node in swarm.nodes if node.state == "ready"}
+    allowed = allowed_nodes(service, own, swarm, records) & ready
+    running_on = [
+        task.node_id
+        for task in swarm.tasks
+        if task.service_id == service.id and _is_started(task) and task.node_id in allowed
+        if task.state_since >= exchanged_at.get(task.node_id, 0.0)
+    ]
+    has_all_replicas = not service.is_global and len(running_on) >= service.replicas
+    return has_all_replicas or exchanged_at.keys() <= set(running_on)
+
+
+# -- where services may run
+
+
+def _holding(service: SwarmService, restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
+    return [each for each in restores if each.holds_services and service.name in each.services]
+
+
+def allowed_nodes(
+    service: SwarmService, own: Sequence[VolumeRestore], swarm: SwarmLookup, records: ClusterRecords
+) -> set[str]:
+    """Return the ids of the nodes on which a service may run, while these restores hold it."""
+    allowed = {id_ for restore in own for id_ in restore.other_nodes.get(service.name, ())}
+    stopping = [each for each in own if _stops_services(each, records)]
+    if is_single(service) and (stopping or any(each.state == "done" for each in own)):
+        allowed = set()
+    # The replicas of a service would all go to the first node that has the label.
+    may_start = service.is_global or not any(restore.is_unfinished for restore in own)
+    for restore in own:
+        node = swarm.ready_node(restore.node)
+        if node and restore in stopping:
+            allowed.discard(node.id)
+        elif node and restore.state == "done" and may_start:
+            allowed.add(node.id)
+    return allowed
+
+
+def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
+    if restore.state == "returning":
+        return save_result(restore, records).state not in (*_NOT_SET_ASIDE, "returned")
+    return restore.state in ("saving", "exchanging")
+
+
+def _label_nodes(records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change]:
+    """Yield the changes of labels. One stays for as long as its service has the constraint."""
+    allowed = {}
+    unchanged = set()
+    for service in swarm.services:
+        if own := _holding(service, records.restores):
+            allowed[f"{LABEL_PREFIX}{service.name}"] = allowed_nodes(service, own, swarm, records)
+        elif is_held(service):
+            unchanged.add(f"{LABEL_PREFIX}{service.name}")
+    for node in swarm.nodes:
+        labels = {
+            name: value
+            for name, value in node.labels.items()
+            if name in unchanged or not name.startswith(LABEL_PREFIX)
+        }
+        labels |= {name: LABEL_VALUE for name, ids in allowed.items() if node.id in ids}
+        if labels != node.labels:
+            reason = f"record in the labels of {node.name} whose volumes it has"
+            yield SetSwarmNode(node, node.availability, labels, reason)
+
+
+def _constrain_services(
+    records: ClusterRecords, swarm: SwarmLookup, now: float
+) -> Iterator[Change]:
+    for service in swarm.services:
+        text = constraint(service.name)
+        others = [each for each in service.template.constraints if each != text]
+        refusal_key = records.keys.refused_update(service.id)
+        if service.is_job or records.value(refusal_key).startswith(f"{service.version} "):
+            continue
+        if _holding(service, records.restores):
+            if not is_held(service):
+                reason = f"add the constraint by which {service.name} waits for its volumes"
+                spec = with_constraints(service, [*others, text])
+                yield UpdateService(service, spec, reason, refusal_key)
+        elif _is_release_due(service, records, now):
+            reason = f"remove the constraint by which {service.name} has waited for its volumes"
+            yield UpdateService(service, with_constraints(service, others), reason, refusal_key)
+
+
+def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:
+    """A constraint without any record stays, since Consul may have lost its data."""
+    if not is_held(service):  # a second update, or a rollback would bring the constraint back
+        had_it = constraint(service.name) in service.previous_template.constraints
+        return had_it and not service.is_updating
+    own = [each for each in records.restores if service.name in each.services]
+    if not own:
+        return False
+    blocked = {name for node in records.nodes.values() for name in node.blocked}
+    return blocked.isdisjoint(own[-1].names) or abs(now - own[-1].at) > UNBLOCK_TIMEOUT_S
+
+
+# -- what the nodes block
+
+
+def publish_awaited(
+    records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: SwarmLookup
+) -> Iterator[Change]:
+    """Yield the write of the list of the volumes that no container is to mount empty."""
+    holding = [
+        each for each in restores if each.holds_services or (each.is_move and each.is_running)
+    ]
+    awaited = {}
+    for volume in [volume for restore in holding for volume in restore.volumes]:
+        exempt: set[str] = set()
+        for restore in [each for each in holding if volume.name in each.names]:
+            exempt.update(*restore.other_nodes.values())
+            has_data = restore.state == "done" or not (restore.is_awaited or restore.changes_node)
+            names = (restore.source, restore.node if has_data else "")
+            exempt.update(node.id for node in swarm.nodes if node.name in names)
+        awaited["", volume.name] = replace(_awaited(volume), exempt_nodes=tuple(sorted(exempt)))
+    for repository, lost in records.lost_volumes():
+        users = backup_volumes.users(swarm.by_name, [lost.name])
+        wanted = [each for user in users for each in backup_volumes.of_service(user, [lost.name])]
+        plain = WantedVolume(lost.name, {})
+        awaited[repository.name, lost.name] = replace(
+            _awaited(next((each for each in wanted if each.name == lost.name), plain)),
+            lost_node=repository.node,
+            lost_repository=repository.name,
+        )
+    volumes = tuple(
+        awaited[key] for key in sorted(awaited) if awaited[key].name or awaited[key].path
+    )
+    key = records.keys.awaited_volumes
+    if volumes:
+        text = json.dumps(kv_keys.to_json(AwaitedVolumes(volumes)))
+        yield from records.write(key, text, "tell the nodes which volumes await a restore")
+    elif records.value(key):
+        yield DeleteKeys((key,), "tell the nodes that no volume awaits a restore")
+
+
+def _awaited(volume: WantedVolume) -> AwaitedVolume:
+    """Return an entry with neither a name nor a path for a volume that cannot be blocked."""
+    mount = Mount(volume.mount)
+    is_bind = volume.name.startswith("/")
+    path = volume.name if is_bind else str(mount.driver_options.get("device", ""))
+    parts = PurePosixPath(path).parts[1:]
+    name = "" if is_bind else volume.name
+    is_plain = not mount.driver_options and mount.driver in ("", "local")
+    if not all(map(kv_keys.is_name, (name, *parts))) or not (is_plain or parts):
+        return AwaitedVolume("")
+    labels = {
+        key: value
+        for key, value in sorted(mount.volume_labels.items())
+        if kv_keys.is_name(key) and kv_keys.is_name(str(value))
+    }
+    return AwaitedVolume(name, labels, parts)
+
+
+# -- Reads what Consul has about all nodes' volumes. Only servers can.
+
+MAX_REPORT_CHARACTERS = 200_000  # root on a worker writes it, and the servers store a copy
+
+
+@frozen_dataclass
+class LiveNode:
+    """A live member of the cluster that has asked for a repository."""
+
+    consul_id: str
+    repository: str
+    report: VolumeReport
+    blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount there
+    is_server: bool = False
+    format: int = FORMAT  # of its release's records
+    free_gib: int | None = None
+
+
+@frozen_dataclass
+class ClusterRecords:
+    """The records as one read has found them."""
+
+    keys: KvKeys
+    entries: Entries
+    nodes: Mapping[str, LiveNode]  # by name
+
+    @classmethod
+    def read(cls, spec: NodeSpec, host: Host) -> ClusterRecords:
+        keys = KvKeys(spec.key_prefix)
+        entries = host.consul.get(keys.prefix)
+        nodes = {}
+        for member in host.consul.members():
+            published = _published(keys, entries, member.name)
+            if member.alive and published and published.consul_id in ("", member.node_id):
+                nodes[member.name] = LiveNode(
+                    member.node_id,
+                    repository_name(member.name, published.secret),
+                    published.report,
+                    published.blocked,
+                    is_server=member.server and keys.server(member.name) in entries,
+                    format=published.format,
+                    free_gib=published.free_gib,
+                )
+        return cls(keys, entries, nodes)
+
+    def value(self, key: str) -> str:
+        return self.entries.get(key, ABSENT).value
+
+    def write(self, key: str, text: str, reason: str) -> Iterator[Change]:
+        """Yield the compare-and-set that gives a key this value, unless it has it."""
+        entry = self.entries.get(key, ABSENT)
+        if entry.value != text:
+            yield UpdateRecord(key, text, entry.index, reason)
+
+    def write_restore(self, restore: VolumeRestore, reason: str) -> Iterator[Change]:
+        return self.write(self.keys.volume_restore(restore.id), json_records.dump(restore), reason)
+
+    @property
+    def credentials(self) -> Mapping[str, str]:
+        stored = json_records.parse(Credentials, self.value(self.keys.volume_credentials))
+        return stored.files if stored else {}
+
+    @property
+    def requested_at(self) -> float:
+        text = self.value(self.keys.volumes_requested)
+        return float(text) if text.isdecimal() else 0.0
+
+    @property
+    def maintenance(self) -> RepositoryMaintenance:
+        """That of the repository with the cluster's own backups."""
+        text = self.value(self.keys.storage_maintenance)
+        return json_records.parse(RepositoryMaintenance, text) or RepositoryMaintenance()
+
+    @property
+    def restored(self) -> RestoreRecord | None:
+        return RestoreRecord.parse(self.value(self.keys.restored))
+
+    @property
+    def restored_at(self) -> float:
+        """When this cluster was restored; 0 if it was created."""
+        return self.restored.at if self.restored else 0.0
+
+    def lineage(self, host: Host) -> str:
+        info = host.engine.info()
+        return lineage_id(info.swarm.cluster_id if info else "", self.restored_at)
+
+    @cached_property
+    def restores(self) -> list[VolumeRestore]:
+        """The oldest first."""
+        found = records_below(self.entries, self.keys.volume_restore(""), VolumeRestore)
+        return sorted(found, key=lambda restore: (restore.at, restore.id))
+
+    @property
+    def unchosen(self) -> list[VolumeRestore]:
+        """Those of a restored cluster for which a server has yet to choose backups."""
+        return [each for each in self.restores if each.is_automatic and each.state == "waiting"]
+
+    @cached_property
+    def repositories(self) -> list[RepositoryRecord]:
+        """All that have volumes. Those of live nodes are as the nodes report them now."""
+        found = records_below(self.entries, self.keys.repository(""), RepositoryRecord)
+        stored = {each.name: each for each in found}
+        for name, node in self.nodes.items():
+            if node.report.volumes:
+                stored[node.repository] = RepositoryRecord(
+                    node.repository, name, node.report.volumes
+                )
+        return [stored[name] for name in sorted(stored)]
+
+    @property
+    def repository_names(self) -> set[str]:
+        """Those of this cluster's machines, also from before it was restored."""
+        names = {repository.name for repository in self.repositories}
+        names |= {restore.repository for restore in self.restores if restore.is_awaited}
+        return (names | {node.repository for node in self.nodes.values()}) - {""}
+
+    def outdated(self, *names: str, needed: int = FORMAT) -> list[str]:
+        """Return the servers, and those of these nodes, whose records have an earlier format."""
+        concerned = {name: n for name, n in self.nodes.items() if n.is_server or name in names}
+        return [name for name, node in concerned.items() if node.format < needed]
+
+    def locations(self, swarm: SwarmListing) -> Locations:
+        return Locations(swarm, self.keys, self.entries)
+
+    def report_of(self, node: str, consul_id: str) -> VolumeReport | None:
+        """Return a machine's report; None if it is down, or another one has its name."""
+        live = self.nodes.get(node)
+        return live.report if live and live.consul_id == consul_id else None
+
+    def repository_of(self, node: str) -> str:
+        """Return the name of a node's repository, also while it is down; "" if it has none."""
+        published = _published(self.keys, self.entries, node)
+        return repository_name(node, published.secret) if published else ""
+
+    def shared_storage(self, node: str) -> SharedStorage:
+        text = self.value(self.keys.shared_storage(node))
+        return json_records.parse(SharedStorage, text) or NOTHING_SHARED
+
+    def is_live(self, repository: str) -> bool:
+        return any(node.repository == repository for node in self.nodes.values())
+
+    def lost_volumes(self) -> Iterator[tuple[RepositoryRecord, VolumeState]]:
+        """Yield the volumes with a backup whose machines are gone, and that no restore replaces.
+
+        A machine that has taken a backup after such a restore has only been away.
+        """
+        replaced_at = {
+            (repository, volume.stored_name): restore.at
+            for restore in self.restores
+            for repository in restore.replaces
+            for volume in restore.volumes
+        }
+        for repository in self.repositories:
+            for volume in () if self.is_live(repository.name) else repository.volumes:
+                is_open = volume.taken_at > replaced_at.get((repository.name, volume.name), 0.0)
+                if volume.is_active and is_open and not volume.is_stray:
+                    yield repository, volume
+
+
+def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:
+    text = entries.get(keys.node_volumes(node), ABSENT).value
+    return json_records.parse(NodeVolumes, text[:MAX_REPORT_CHARACTERS])
+
+
+def read_if_possible(spec: NodeSpec, host: Host) -> ClusterRecords:
+    """Return the records; there are none on a worker, without storage, or without Consul."""
+    if spec.is_server and spec.backups.volumes.repository:
+        with contextlib.suppress(HostError):
+            return ClusterRecords.read(spec, host)
+    return ClusterRecords(KvKeys(spec.key_prefix), {}, {})
+
+
+def backed_up_volumes(records: ClusterRecords) -> list[str]:
+    """Return the names of the volumes that have a backup."""
+    return [
+        each.name for stored in records.repositories for each in stored.volumes if each.taken_at
+    ]

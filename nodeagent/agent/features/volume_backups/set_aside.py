@@ -1,0 +1,171 @@
+"""The source's part of a restore or a move: sets its volumes aside, and backs them up.
+
+A link that leads nowhere takes each directory's place, so no container can start on it. The backup
+begins when the running ones have stopped, and therefore has every write. If the restore fails,
+the directories are put back. Each method can be repeated after a kill.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from nodeagent.agent.features.volume_backups import local_volumes
+from nodeagent.agent.features.volume_backups.group_backup import GroupBackup, Stored, watch_writers
+from nodeagent.core.errors import HostError
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.volumes import directories
+from nodeagent.machine.volumes.containers import ListedContainer, VolumeEngine
+from nodeagent.shared.records.volume_records import (
+    BackupRole,
+    GrantedSave,
+    SaveResult,
+    VolumeBackup,
+)
+
+POLL_S = 0.2
+STOP_DELAY_S = 5.0  # for the Swarm to begin stopping a task
+
+
+@dataclass
+class NodeSave:
+    """The work on one restore. `record` makes the result durable; methods raise HostError."""
+
+    host: Host
+    engine: VolumeEngine
+    granted: GrantedSave
+    result: SaveResult
+    record: Callable[[SaveResult], None]
+    # Opens the repository, and returns the backup of these directories.
+    prepare_backup: Callable[[Mapping[str, Path], BackupRole], GroupBackup]
+
+    def copy(self) -> None:
+        """Store the volumes of a move while they are in use, so that little is left for `save`."""
+        places = self._find_places()
+        self._refuse_other_containers()
+        backup = self.prepare_backup(places, "precopy")
+        since = watch_writers(self.host, places)
+        stored = backup.store(places, "inconsistent")
+        self._update(state="copied", copied_at=since, backups=_described(backup, stored))
+
+    def save(self) -> None:
+        if self.result.state != "saving":
+            places = self._find_places()
+            self._update(
+                state="saving",
+                places={name: str(place) for name, place in places.items()},
+                inodes={name: directories.inode(place) for name, place in places.items()},
+            )
+        places = {name: Path(place) for name, place in self.result.places.items()}
+        with local_volumes.exchange_lock(self.host):
+            for place in places.values():
+                self._set_aside(place)
+        sources = {name: self._aside(place) for name, place in places.items()}
+        backups = self._back_up(sources) if sources else {}
+        node = self.host.network.hostname()
+        lines = [f"{node} keeps the old copy of {name} in {sources[name]}" for name in sources]
+        message = "\n".join(lines) if self.granted.changes_node else ""
+        self._update(state="saved", backups=backups, message=message)
+
+    def put_back(self) -> None:
+        """Whatever else is in a volume's place by now is kept beside it."""
+        with local_volumes.exchange_lock(self.host):
+            for name, text in self.result.places.items():
+                place, aside = Path(text), self._aside(Path(text))
+                if directories.inode(aside) == self.result.inodes[name]:
+                    directories.exchange(aside, place)
+                if directories.inode(place) != self.result.inodes[name]:
+                    raise HostError("put back", name, f"{aside} was removed")
+                if not directories.is_plain(aside):
+                    self.host.files.remove_tree(aside.parent)
+        self._update(state="returned", message="")
+
+    def _find_places(self) -> dict[str, Path]:
+        """Return the directories. A restore leaves out those that have nothing to save."""
+        volumes, places = self.engine.volumes_by_name(), {}
+        for name in self.granted.names:
+            volume = volumes.get(name)
+            is_there = volume is not None or local_volumes.is_bind(name)
+            place = local_volumes.place_of(volume.path if volume else Path("/", name))
+            if directories.is_mount_point(place) or (volume and volume.is_device):
+                raise HostError("set aside", name, "it is a device or a mount point")
+            if is_there and directories.is_plain(place):
+                if self.granted.is_move or not directories.is_empty(place):
+                    places[name] = place
+            elif self.granted.is_move:
+                raise HostError("find", name, "this node does not have it")
+        return places
+
+    def _set_aside(self, place: Path) -> None:
+        if not local_volumes.is_set_aside(place):
+            aside = self._aside(place)
+            self.host.files.make_private_directory(aside.parent)
+            self.host.files.link(aside, Path(place.name + local_volumes.SET_ASIDE_SUFFIX))
+            directories.exchange(aside, place)
+
+    def _aside(self, place: Path) -> Path:
+        purpose = "before-move" if self.granted.changes_node else "before-restore"
+        return local_volumes.beside(place, purpose, self.granted.id) / place.name
+
+    def _back_up(self, sources: Mapping[str, Path]) -> dict[str, VolumeBackup]:
+        """The repository is opened while the tasks stop."""
+        backup = self.prepare_backup(sources, "" if self.granted.is_move else "replaced")
+        self._stop_tasks()
+        if not self.granted.is_move:
+            writer_ids = tuple(each.id for each in self._containers() if each.state == "running")
+            stored = (
+                replace(backup, writer_ids=writer_ids).run() if writer_ids else backup.at_rest()
+            )
+            return _described(backup, stored)
+        self._refuse_other_containers()
+        for source in sources.values():  # a write through mmap can leave a file's times unchanged
+            directories.mark_as_changed(directories.changes_since(source, self.result.copied_at))
+        parent_ids = {name: each.snapshot_id for name, each in self.result.backups.items()}
+        stored = replace(backup, parent_ids=parent_ids).at_rest()
+        if self._containers():
+            raise HostError("back up", ", ".join(sources), "a container has started on it")
+        return _described(backup, stored)
+
+    def _stop_tasks(self) -> None:
+        """Wait for the Swarm to stop them. With the order start-first, it does not."""
+        timeout_s = self.granted.stop_timeout_s
+        for _ in polling.attempts(
+            self.host.clock, interval_s=POLL_S, timeout_s=timeout_s + STOP_DELAY_S
+        ):
+            tasks = [each for each in self._containers() if each.service in self.granted.services]
+            if not tasks:
+                return
+        for task in tasks:
+            self.engine.stop(task, timeout_s)
+
+    def _refuse_other_containers(self) -> None:
+        for container in self._containers():
+            if container.service not in self.granted.services:
+                name = container.service or f"container {container.id[:12]}"
+                raise HostError("move", "the volumes", f"{name} uses them, too", "stop that first")
+
+    def _containers(self) -> list[ListedContainer]:
+        """Return those that have one of the volumes mounted."""
+        containers = self.engine.containers()
+        users = (local_volumes.users(name, containers) for name in self.granted.names)
+        return list({each.id: each for found in users for each in found}.values())
+
+    def _update(self, **values: Any) -> None:
+        self.result = replace(self.result, **values)
+        self.record(self.result)
+
+
+def _described(backup: GroupBackup, stored: Stored) -> dict[str, VolumeBackup]:
+    return {
+        name: replace(
+            backup.described[name],
+            snapshot_id=result.snapshot_id,
+            taken_at=int(stored.taken_at),
+            size=result.size,
+            consistency=stored.consistency,
+        )
+        for name, result in stored.results.items()
+    }

@@ -1,0 +1,247 @@
+"""The step `volumes`: each node gets what it needs to back up its volumes, and reports on them.
+
+A node publishes its secret and its report, and keeps a copy of the grant with which the servers
+answer. The grants below and restores.py are the servers' part.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import field, replace
+from typing import ClassVar
+
+from nodeagent.agent.converge.changes import Change, RemoveFile, WriteSecret
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.features.volume_backups import restore_coordinator, schedule
+from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
+from nodeagent.agent.steps.secrets import read_node_secrets
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import ABSENT, Entries
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.backup_names import password, repository_name
+from nodeagent.shared.backups.backup_volumes import backup_labels
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
+from nodeagent.shared.records.volume_records import (
+    Grant,
+    GrantedRestore,
+    GrantedSave,
+    NodeVolumes,
+    VolumeRestore,
+)
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.spec import NodeSpec
+
+MAX_NOTICES = 3  # of services that wait, in the status line
+# The job is started after a round, and its last run may not have ended when the servers answer it.
+RESTORE_POLL_S = 2.0
+
+
+@frozen_dataclass
+class VolumesState:
+    """This node's files and keys, and on a manager those of the whole cluster."""
+
+    node: str
+    grant_text: str | None = field(repr=False)
+    published_text: str = field(default="", repr=False)
+    entries: Entries = field(default_factory=dict)
+    is_classic: bool = False
+    now: float = 0.0
+    cluster: tuple[ClusterRecords, SwarmLookup, ServerSecrets] | None = None
+
+
+@frozen_dataclass
+class CreateSecret:
+    """Create the secret that the name of this machine's repository is derived from."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return "choose a name for this machine's restic repository"
+
+    def apply(self, host: Host) -> None:
+        host.files.write(paths.VOLUMES_SECRET, host.pki.seed().reveal(), 0o600)
+
+
+def observe(spec: NodeSpec, host: Host) -> VolumesState:
+    state = VolumesState(host.network.hostname(), host.files.read(paths.VOLUMES_GRANT))
+    if not spec.backups.volumes.repository:
+        return state
+    if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
+        return replace(state, is_classic=True)
+    text = schedule.published_text(host)
+    state = replace(state, published_text=text, entries=readable_entries(spec, host))
+    secrets = read_node_secrets(spec, host)[0].secrets
+    if not isinstance(secrets, ServerSecrets):
+        return state
+    cluster = (ClusterRecords.read(spec, host), SwarmLookup.read(host), secrets)
+    return replace(state, now=host.clock.now(), cluster=cluster)
+
+
+def diff(spec: NodeSpec, state: VolumesState) -> Plan:
+    keys = KvKeys(spec.key_prefix)
+    report_key, grant_key = keys.node_volumes(state.node), keys.volume_grant(state.node)
+    if state.is_classic:
+        message = "volumes are not backed up, because a classic Swarm has no services"
+        return done(message, notice=message)
+    if not spec.backups.volumes.repository:
+        if state.grant_text is None:
+            return done("the spec asks for no backups of volumes")
+        reason = "tell the servers that this node backs up no volumes"
+        return change(DeleteKeys((report_key, grant_key), reason), RemoveFile(paths.VOLUMES_GRANT))
+    if not state.published_text:
+        return change(CreateSecret())
+    published = state.entries.get(report_key, ABSENT)
+    if published.value != state.published_text:
+        reason = "report on this node's volumes to the servers"
+        return change(UpdateRecord(report_key, state.published_text, published.index, reason))
+    grant_text = _own_grant(state, state.entries.get(grant_key, ABSENT).value)
+    if grant_text and grant_text != state.grant_text:
+        return change(WriteSecret(paths.VOLUMES_GRANT, Secret(grant_text)))
+    if state.cluster is None:
+        plan = _done(state, has_grant=bool(grant_text), waiting=[])
+        grant = json_records.parse(Grant, grant_text)
+        is_restoring = grant and (grant.restores or grant.saves)
+        return replace(plan, is_pending=True, poll_s=RESTORE_POLL_S) if is_restoring else plan
+    records, swarm, secrets = state.cluster
+    changes = [*_grant_changes(records, swarm, secrets)]
+    changes += restore_coordinator.changes(records, swarm, state.now)
+    # A server of an earlier release writes other grants, and would undo these for ever.
+    if changes and not records.outdated():
+        return change(*changes)
+    waiting = list(
+        holds.describe(swarm.services, swarm.nodes, records.restores, holds.directory_name(spec))
+    )
+    is_pending = any(each.state != "ended" for each in records.restores)
+    is_pending |= any(map(holds.is_held, swarm.services))
+    return _done(state, has_grant=bool(grant_text), waiting=waiting, is_pending=is_pending)
+
+
+def _own_grant(state: VolumesState, text: str) -> str:
+    """Return "" for the grant of an earlier machine with this name: its repository is not ours."""
+    grant = json_records.parse(Grant, text)
+    secret = json_records.load(NodeVolumes, state.published_text).secret
+    return text if grant and grant.repository == repository_name(state.node, secret) else ""
+
+
+def _done(
+    state: VolumesState, *, has_grant: bool, waiting: list[str], is_pending: bool = False
+) -> Plan:
+    """Return the result, with a notice of services that wait, and of backups that fail."""
+    notices = waiting[:MAX_NOTICES]
+    if len(waiting) > MAX_NOTICES:
+        notices.append(f"{len(waiting) - MAX_NOTICES} more services wait: see nodeagent backup")
+    report = json_records.load(NodeVolumes, state.published_text).report
+    notices += [f"the backup of its volumes fails: {each}" for each in report.failures(state.node)]
+    if notices:
+        notice = "; ".join(map(safe_line, notices))
+        return done(notice, notice=notice, is_pending=is_pending)
+    if not has_grant:
+        return done("the servers have not given this node a repository yet", is_pending=True)
+    return done("this node backs up its volumes", is_pending=is_pending)
+
+
+# -- A server's part: gives each node its grant, and records what the nodes report.
+
+
+def _grant_changes(
+    records: ClusterRecords, swarm: SwarmLookup, secrets: ServerSecrets
+) -> Iterator[Change]:
+    """Yield the writes to Consul. Every server makes the same ones, by compare-and-set."""
+    keys = records.keys
+    for repository in records.repositories:
+        reason = f"record which volumes of {repository.node} are backed up"
+        yield from records.write(
+            keys.repository(repository.name), json_records.dump(repository), reason
+        )
+    running = [each for each in records.restores if each.is_running]
+    strays = _strays_by_node(records, swarm)
+    news: list[object] = [records.requested_at]
+    for name, node in sorted(records.nodes.items()):
+        machine = (name, node.consul_id)
+        own = [each for each in running if (each.node, each.consul_id) == machine]
+        own = [each for each in own if each.state not in ("copying", "returning")]
+        saves = [each for each in running if (each.source, each.source_id) == machine]
+        grant = Grant(
+            node.repository,
+            password(secrets, node.repository),
+            records.credentials,
+            _service_labels(name, swarm),
+            records.requested_at,
+            restores=tuple(_granted(restore, swarm, secrets) for restore in own),
+            saves=tuple(_granted_save(restore, swarm) for restore in saves),
+            strays=tuple(strays.get(name, ())),
+        )
+        news += [(each.id, each.may_exchange) for each in grant.restores]
+        news += [(each.id, each.action) for each in grant.saves]
+        reason = f"give {name} what it needs to back up its volumes"
+        yield from records.write(keys.volume_grant(name), json_records.dump(grant), reason)
+    # Workers watch none of their own keys, and would find their grants only in their next round.
+    digest = hashlib.sha256(repr(news).encode()).hexdigest()[:16]
+    reason = "wake the workers for a backup or a restore of volumes"
+    yield from records.write(keys.volumes_news, digest, reason)
+
+
+def _strays_by_node(records: ClusterRecords, swarm: SwarmLookup) -> dict[str, list[str]]:
+    """A copy counts before it exists, so that even its first backup is marked."""
+    locations = records.locations(swarm)
+    strays: dict[str, list[str]] = {}
+    for volume in locations.volumes:
+        for node in locations.strays_of(volume):
+            if node.state == "ready":
+                strays.setdefault(node.name, []).append(volume)
+    return strays
+
+
+def _service_labels(node: str, swarm: SwarmLookup) -> dict[str, dict[str, str]]:
+    """A dump's command may have a password, so only the nodes of its tasks get it."""
+    node_ids = {each.id for each in swarm.nodes if each.name == node}
+    service_ids = {task.service_id for task in swarm.tasks if task.node_id in node_ids}
+    labels = {
+        service.name: backup_labels(service.labels)
+        for service in swarm.services
+        if service.id in service_ids
+    }
+    return {name: labels[name] for name in sorted(labels) if labels[name]}
+
+
+def _granted(restore: VolumeRestore, swarm: SwarmLookup, secrets: ServerSecrets) -> GrantedRestore:
+    repository = next(each.backup.repository for each in restore.volumes if each.backup)
+    are_held = all(map(holds.is_held, swarm.services_of(restore)))
+    return GrantedRestore(
+        restore.id,
+        restore.volumes,
+        password(secrets, repository),
+        restore.keeps_existing,
+        is_retried=restore.is_automatic,
+        may_exchange=restore.state == "exchanging" and are_held,
+        is_precopy=restore.is_move and restore.state != "exchanging",
+    )
+
+
+def _granted_save(restore: VolumeRestore, swarm: SwarmLookup) -> GrantedSave:
+    services = swarm.services_of(restore)
+    graces = [each.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S for each in services]
+    save = GrantedSave(
+        restore.id,
+        tuple(restore.names),
+        "wait",
+        tuple(service.name for service in services),
+        max(graces, default=0.0),
+        restore.is_move,
+        restore.changes_node,
+    )
+    if restore.state == "copying":
+        return replace(save, action="copy")
+    if restore.state == "saving" and all(map(holds.is_held, services)):
+        return replace(save, action="save")
+    return replace(save, action="return") if restore.state == "returning" else save
+
+
+STEP = Step("volumes", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,0 +1,1 @@
+"""`nodeagent recover` on a node."""

@@ -1,0 +1,387 @@
+"""The node's half of `nodeagent recover CLUSTER`: it surveys what is left, and carries out tasks.
+
+`laptop/recover/plan.py` decides which node gets which task. A task yields its changes one by one,
+and looks first whether they are still needed, so it can be killed after any of them and run again.
+Most changes are those of `recover.py`. The agent starts a Consul that a task has stopped.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from nodeagent.agent.converge.changes import KEEP_MODE, Change, RemoveFile, StartUnit, WriteFile
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
+from nodeagent.agent.converge.cycle import Apply
+from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
+from nodeagent.agent.operations.recover import recover
+from nodeagent.agent.operations.recover.recover import (
+    CopyData,
+    MoveDataAway,
+    StopEngine,
+    without_port,
+)
+from nodeagent.agent.steps import acls, quorum, surviving_worker, swarm_mode, voters
+from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine import polling
+from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.docker.engine import listen_address
+from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.recovery_records import (
+    MIN_SELF_CORRECTING_SERVERS,
+    Action,
+    ConsulSurvey,
+    EngineSurvey,
+    RecoveryTask,
+    Survey,
+    SwarmEntry,
+)
+from nodeagent.spec.address import find_address, interface_with_address
+from nodeagent.spec.spec import NodeSpec
+
+# -- Surveys this node, and changes nothing.
+
+
+def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
+    """Return what is left here; raises HostError, as when a leader is lost meanwhile."""
+    interfaces = host.network.interfaces()
+    address = find_address(spec.address, interfaces)
+    consul = _survey_consul(spec, host) if address else ConsulSurvey()
+    is_native = (host.files.read(paths.SWARM_MODE) or "").strip() != "classic"
+    swarm = _survey_swarm(host) if is_native and with_swarm else None
+    connections = {}
+    for voter in consul.voters.values():
+        connections[f"{voter}:{port_numbers.CONSUL_RPC_PORT}"] = host.consul.is_rpc_port_open(voter)
+    for manager in swarm.managers if swarm and spec.is_server else ():
+        endpoint = listen_address(manager)
+        connections[endpoint] = host.network.can_connect(endpoint)
+    name = host.network.hostname()
+    return Survey(name, spec.is_server, address, interfaces, consul, swarm, connections)
+
+
+def _survey_consul(spec: NodeSpec, host: Host) -> ConsulSurvey:
+    if not spec.is_server:
+        return ConsulSurvey(uses_own_token=spec.is_secured and quorum.uses_own_token(spec, host))
+    damage = recover.wait_for_answer_or_database_error(spec, host)
+    if host.consul.self() is None:
+        return ConsulSurvey(damage=damage)
+    raft = voters.with_peer_names(host.consul.raft(), host.consul.members(), host.files)
+    found = ConsulSurvey(
+        is_running=True,
+        has_leader=_has_consul_leader(host),
+        log_end=LogEnd(raft.term, raft.index) if raft.peers else None,
+        voters={peer.name: peer.address for peer in raft.peers},
+    )
+    if not found.has_leader or (spec.is_secured and not host.consul.knows_token()):
+        return found
+    found = replace(found, swarm_id=recover.recorded_swarm_id(spec, host))
+    if not spec.is_secured:
+        return found
+    holders = map(acls.node_token_holder, host.consul.tokens().values())
+    return replace(found, token_holders=tuple(holders))
+
+
+def _has_consul_leader(host: Host) -> bool:
+    """A leader does not count if the Raft has it at a former address for good.
+
+    With fewer than three servers it never corrects that (consul agent/consul/leader.go,
+    `joinConsulServer`), and no server then finds it among the voters.
+    """
+    if host.consul.self() is None:
+        return False
+    leader = without_port(host.consul.leader())
+    addresses = [peer.address for peer in host.consul.raft().peers]
+    return bool(leader) and (leader in addresses or len(addresses) >= MIN_SELF_CORRECTING_SERVERS)
+
+
+def _survey_swarm(host: Host) -> EngineSurvey:
+    is_running = host.systemd.unit(paths.ENGINE_UNIT).is_active
+    membership = _read_membership(host)
+    if not membership:
+        return EngineSurvey(is_running)
+    files = host.engine_program.swarm_files(_swarm_directory(host))
+    found = EngineSurvey(
+        is_running,
+        files,
+        is_expired=files.expires_at < host.clock.now(),
+        address=without_port(membership.get("AdvertiseAddr") or ""),
+        managers=_known_managers(host, membership),
+    )
+    if not _has_swarm_leader(host):
+        return found
+    entries = [
+        SwarmEntry(node.id, node.role == "manager", node.is_raft_member)
+        for node in host.engine.swarm_nodes()
+    ]
+    return replace(found, entries=tuple(entries), gossip_peers=_gossip_peers(host))
+
+
+def _swarm_directory(host: Host) -> Path:
+    return swarm_mode.data_root(host) / "swarm"
+
+
+def _read_membership(host: Host) -> JsonObject:
+    """Return the Engine's docker-state.json, which is empty if it is in no Swarm."""
+    path = swarm_mode.data_root(host) / swarm_mode.SWARM_STATE
+    try:
+        return dict(json_text.parse(host.files.read(path) or "{}"))
+    except (ValueError, TypeError) as error:
+        raise HostError("read", path, error) from error
+
+
+def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
+    """Return the addresses of the managers that the Engine turns to when it starts."""
+    if membership.get("JoinInProgress"):
+        return (without_port(membership["RemoteAddr"]),)
+    try:
+        listed = json_text.parse(host.files.read(_swarm_directory(host) / "state.json") or "[]")
+        return tuple(without_port(manager["addr"]) for manager in listed or ())
+    except (ValueError, TypeError, KeyError):
+        return ()
+
+
+def _has_swarm_leader(host: Host) -> bool:
+    """Whether this is a manager that reaches its leader; a stopped Engine is not started.
+
+    A leader goes on answering for up to 20 s after it has lost the others, so they are tried.
+    """
+    if not host.systemd.unit(paths.ENGINE_UNIT).is_active:
+        return False
+    swarm = recover.observe_swarm(host)
+    if swarm is None or not swarm.is_manager or swarm.state != "active" or swarm.error:
+        return False
+    members = [node for node in host.engine.swarm_nodes() if node.is_raft_member]
+    answers = [
+        node.id == swarm.node_id or host.network.can_connect(listen_address(node.address))
+        for node in members
+    ]
+    return sum(answers) >= majority(len(members))
+
+
+def _gossip_peers(host: Host) -> tuple[str, ...] | None:
+    """Return those in the network `ingress`, which all nodes have unless it was removed."""
+    for network in host.engine.query("/networks") or ():
+        if network.get("Ingress"):
+            peers = (host.engine.query(f"/networks/{network['Id']}") or {}).get("Peers")
+            return tuple(peer["IP"] for peer in peers) if peers else None
+    return None
+
+
+# -- Carries out a task.
+
+START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
+ANSWER_TIMEOUT_S = 120.0
+
+
+def carry_out(
+    spec: NodeSpec, host: Host, task: RecoveryTask, say: Callable[[str], None], apply: Apply
+) -> None:
+    """Print and apply each change, between the agent's rounds; raises RefusedError or HostError.
+
+    A daemon without a leader is slow to answer at times, so the task then begins again.
+    """
+    refuse_if_paused(host.files)
+    with between_rounds(host):
+        for _ in polling.attempts(host.clock, interval_s=1, timeout_s=ANSWER_TIMEOUT_S):
+            node = _Node(spec, host, task, recover.new_copies_directory(host.clock.now()))
+            try:
+                for change in _ACTIONS[task.action](node):
+                    say(str(change))
+                    apply(change, host)
+            except NoAnswer as error:
+                last_error = error
+            else:
+                return
+    raise last_error
+
+
+@frozen_dataclass
+class _Node:
+    """This node during one task. Each public method yields the changes of an action."""
+
+    spec: NodeSpec
+    host: Host
+    task: RecoveryTask
+    copies: Path
+
+    def lead_consul(self) -> Iterator[Change]:
+        """Have Consul continue with this server alone, at its present address."""
+        if _has_consul_leader(self.host):
+            return
+        node_id = (self.host.files.read(paths.CONSUL_NODE_ID) or "").strip()
+        yield recover.stop_consul(self.spec)
+        yield CopyData(paths.CONSUL_DATA, self.copies / "consul")
+        name = self.host.network.hostname()
+        yield recover.MakeOnlyVoter(RaftPeer(node_id, name, self.task.address))
+
+    def follow_consul(self) -> Iterator[Change]:
+        """Have Consul get its data from another server."""
+        yield from self._replace_consuls_data(bootstrap_expect=None)
+
+    def empty_consul(self) -> Iterator[Change]:
+        """Have Consul begin anew, together with all other servers."""
+        yield from self._replace_consuls_data(bootstrap_expect=self.spec.servers)
+
+    def _replace_consuls_data(self, bootstrap_expect: int | None) -> Iterator[Change]:
+        if _has_consul_leader(self.host):
+            return
+        yield recover.stop_consul(self.spec)
+        yield recover.SetConsulBootstrap(bootstrap_expect)
+        if self.host.files.exists(paths.CONSUL_DATA / "raft"):
+            yield MoveDataAway(paths.CONSUL_DATA / "raft", self.copies / "raft")
+
+    def lead_swarm(self) -> Iterator[Change]:
+        """Make this the Swarm's only manager.
+
+        `--force-new-cluster` keeps the manager's old address, whatever it is given
+        (docker/for-linux#523). So for a new address, the log is written anew.
+        """
+        if _has_swarm_leader(self.host):
+            return
+        address, directory = self.task.address, _swarm_directory(self.host)
+        yield from self._stop_engine()
+        membership = _read_membership(self.host)
+        if self._at_own_address(membership) != membership:
+            yield RewriteSwarmLog(directory, listen_address(address))
+            yield self._write_membership(self._at_own_address(membership))
+            yield StartUnit(paths.ENGINE_UNIT)
+            return
+        yield StartUnit(paths.ENGINE_UNIT)
+        for _ in polling.attempts(self.host.clock, interval_s=1, timeout_s=START_TIMEOUT_S):
+            swarm = recover.observe_swarm(self.host)
+            if swarm is not None and swarm.is_manager:
+                break
+        yield from recover.force_new_swarm_cluster(address)
+
+    def follow_swarm(self) -> Iterator[Change]:
+        """Have the Engine turn to another manager, and stay the node that it is.
+
+        It takes that for a join that was interrupted (moby daemon/cluster/noderunner.go, `start`).
+        A manager without a log then joins the Raft again, as after a promotion.
+        """
+        if _has_swarm_leader(self.host) or not _read_membership(self.host):
+            return
+        directory = _swarm_directory(self.host)
+        yield from self._stop_engine()
+        membership = self._at_own_address(_read_membership(self.host))
+        membership |= {"RemoteAddr": listen_address(self.task.leader), "JoinInProgress": True}
+        # This comes first: a manager with neither a log nor another manager begins an empty Swarm.
+        yield self._write_membership(membership)
+        log_end = self.host.engine_program.swarm_files(directory).log_end
+        if log_end is not None and log_end == self.task.log_end:
+            yield MoveDataAway(directory / "raft", self.copies / "swarm-raft")
+        yield StartUnit(paths.ENGINE_UNIT)
+
+    def restart_engine(self) -> Iterator[Change]:
+        """Start a manager again. One that has failed at its start does not retry by itself."""
+        if not _has_swarm_leader(self.host):
+            yield from self._stop_engine(is_copied=False)
+            yield StartUnit(paths.ENGINE_UNIT)
+
+    def leave_swarm(self) -> Iterator[Change]:
+        """Give up a node that the Swarm has removed; the agent joins again."""
+        if _read_membership(self.host):
+            yield StopEngine()
+            yield MoveDataAway(_swarm_directory(self.host), self.copies / "swarm")
+            yield StartUnit(paths.ENGINE_UNIT)
+
+    def _stop_engine(self, *, is_copied: bool = True) -> Iterator[Change]:
+        """On a manager, also copy its state, and renew its certificate if that has expired."""
+        directory = _swarm_directory(self.host)
+        yield StopEngine()
+        files = self.host.engine_program.swarm_files(directory)
+        if files.log_end is None:
+            return
+        if is_copied:
+            yield CopyData(directory, self.copies / "swarm")
+        if files.expires_at < self.host.clock.now():
+            yield RenewSwarmCertificate(directory)
+
+    def _at_own_address(self, membership: JsonObject) -> JsonObject:
+        """Return docker-state.json with the task's address wherever it has the advertised one."""
+        old = without_port(membership.get("AdvertiseAddr") or "")
+        if not old or interface_with_address(old, self.host.network.interfaces()):
+            return membership
+        moved = dict(membership)
+        for key in ("LocalAddr", "ListenAddr", "AdvertiseAddr", "DataPathAddr"):
+            if without_port(moved.get(key) or "") == old:
+                moved[key] = moved[key].replace(old, self.task.address)
+        return moved
+
+    def _write_membership(self, membership: JsonObject) -> Change:
+        path = swarm_mode.data_root(self.host) / swarm_mode.SWARM_STATE
+        return WriteFile(path, json.dumps(membership), KEEP_MODE)
+
+    def forget(self) -> Iterator[Change]:
+        """Take the servers that are gone out of the Swarm, and then out of Consul."""
+        for node_id in self.task.node_ids:
+            for node in self.host.engine.swarm_nodes():
+                if node.id == node_id and not node.is_reachable:
+                    yield ChangeSwarmNode(node.id, f"demote the former {node.name}", role="worker")
+                    yield RemoveSwarmNode(node.id, node.name)
+        for name in self.task.servers:
+            yield recover.ForgetServer(name, self.spec)
+
+    def renew_token(self) -> Iterator[Change]:
+        yield RemoveFile(paths.NODE_TOKEN)
+
+    def redirect_gossip(self) -> Iterator[Change]:
+        """Bring a worker back into the managers' gossip, without a restart.
+
+        Once a minute it tries the managers that it knew when it started, and no others (moby
+        libnetwork/networkdb/cluster.go, `rejoinClusterBootStrap`).
+        """
+        first_manager = without_port(_read_membership(self.host).get("RemoteAddr") or "")
+        in_use = {member.address for member in self.host.consul.members() if member.alive}
+        unused = tuple(sorted({first_manager, *self.task.servers} - in_use - {""}))
+        if unused and not self.host.systemd.unit(paths.GOSSIP_REDIRECT_UNIT).is_active:
+            start = surviving_worker.redirect_unit(
+                self.task.leader, managers=(), gossip_peers=unused
+            )
+            yield replace(start, unit=paths.GOSSIP_REDIRECT_UNIT)
+
+
+_ACTIONS: dict[Action, Callable[[_Node], Iterator[Change]]] = {
+    "lead-consul": _Node.lead_consul,
+    "follow-consul": _Node.follow_consul,
+    "empty-consul": _Node.empty_consul,
+    "lead-swarm": _Node.lead_swarm,
+    "follow-swarm": _Node.follow_swarm,
+    "restart-engine": _Node.restart_engine,
+    "leave-swarm": _Node.leave_swarm,
+    "forget": _Node.forget,
+    "renew-token": _Node.renew_token,
+    "redirect-gossip": _Node.redirect_gossip,
+}
+
+
+@frozen_dataclass
+class RewriteSwarmLog:
+    """Make a stopped Engine the only manager of its Swarm, at another address."""
+
+    directory: Path
+    endpoint: str
+
+    def __str__(self) -> str:
+        return f"make this node the Swarm's only manager, at {self.endpoint}"
+
+    def apply(self, host: Host) -> None:
+        host.engine_program.rewrite_swarm_log(self.directory, self.endpoint)
+
+
+@frozen_dataclass
+class RenewSwarmCertificate:
+    """Give a stopped manager a valid certificate, which the CA's key in its own log signs."""
+
+    directory: Path
+
+    def __str__(self) -> str:
+        return "renew this manager's expired certificate"
+
+    def apply(self, host: Host) -> None:
+        host.engine_program.renew_swarm_certificate(self.directory)

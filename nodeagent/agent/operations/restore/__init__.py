@@ -1,0 +1,1 @@
+"""`nodeagent restore` on a server of a running cluster."""

@@ -1,0 +1,566 @@
+"""Carries out one `nodeagent restore` on a server.
+
+It finds what the request means, has restore_volumes.py choose the backups, says what it is going to
+do, and records that for the servers. They and the nodes do the rest, also if this is interrupted.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import copy
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
+from nodeagent.agent.features.volume_backups import repositories, restore_coordinator, schedule
+from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
+from nodeagent.agent.operations.restore import volume_plan
+from nodeagent.agent.operations.restore.volume_plan import (
+    RestoreRequest,
+    RestoreSubject,
+    VolumePlanner,
+)
+from nodeagent.agent.steps.disruption import swarm_local_data
+from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_time
+from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.model import JsonObject, Op
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds, storage
+from nodeagent.shared.backups.backup_volumes import backed_up_mounts
+from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice
+from nodeagent.shared.backups.contents import Backup, index_by_name
+from nodeagent.shared.backups.storage import Storage, StoredBackups
+from nodeagent.shared.disruption import data_objection
+from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
+from nodeagent.shared.reports import backup_list, restore_list
+from nodeagent.shared.reports.backup_list import format_minute
+from nodeagent.spec.spec import NodeSpec
+
+
+def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBackups:
+    """Return what the storage has, or what it has of the request's subject. It needs no quorum."""
+    records = restore_coordinator.read_if_possible(spec, host)
+    grant = schedule.read_grant(host.files)
+    credentials = Credentials(records.credentials or (grant.credentials if grant else {}))
+    opened = repositories.open_storage(spec, host, credentials)
+    stored = opened.read_cluster(is_complete=not request.name)
+    names = storage.repositories_named(stored) | records.repository_names
+    if not request.name:
+        return opened.read_volumes(stored, names)
+    stored = opened.read_volumes(replace(stored, cluster=()), names)
+    own = {request.name} | {
+        each.name
+        for repository in records.repositories
+        for each in repository.volumes
+        if request.name in each.services
+    }
+    volumes = [
+        each
+        for each in stored.volumes
+        if each.volume in own
+        or request.name in each.services
+        or (request.kind in ("", "stack") and each.volume.startswith(f"{request.name}_"))
+    ]
+    return replace(stored, volumes=volumes)
+
+
+@frozen_dataclass
+class RestoreOperation:
+    """One request. `run` raises UsageError, RefusedError and HostError."""
+
+    spec: NodeSpec
+    host: Host
+    tools: BackupTools
+    request: RestoreRequest
+    say: Callable[[str], None]
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    given_backup: Backup | None = field(default=None, repr=False)  # objects come only from this
+
+    def run(self) -> None:
+        if not self.spec.is_server:
+            raise RefusedError("only a server can restore: run it on one")
+        if self.request.kind in ("secret", "config", "network"):
+            self._restore_object()
+            return
+        swarm = SwarmLookup.read(self.host)
+        subject = self._find_subject(swarm)
+        missing = [each.name for each in subject.services if each.name not in swarm.by_name]
+        records = ClusterRecords.read(self.spec, self.host)
+        planner = VolumePlanner(self.request, subject, records, swarm, self.host.clock.now())
+        if self.request.is_empty:
+            self._start_empty(planner, missing)
+            return
+        command = (*self.request.command, *self.request.selection.words)
+        begun = [each for each in records.restores if each.is_running and each.command == command]
+        if begun and not self.request.is_plan and all(each.node in records.nodes for each in begun):
+            self.say("This restore has begun already, and continues.")
+            self._create_services(subject, missing, {name for r in begun for name in r.services})
+            self._finish(planner, begun, missing)
+        else:
+            self._restore_volumes(planner, missing)
+
+    def _restore_volumes(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
+        records, swarm, subject = planner.records, planner.swarm, planner.subject
+        wanted = planner.wanted() if self.spec.backups.volumes.repository else []
+        if not wanted and not missing and not self.request.keep:
+            raise RefusedError(self._why_nothing())
+        choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
+        restores = [each.restore for each in choices]
+        superseded = planner.superseded(restores)
+        self._check_replicas(restores, swarm)
+        moves = list(filter(planner.leaves_node, restores))
+        for move in filter(lambda each: each.changes_node, moves):  # its services still run
+            volume_plan.check_admitted(move, swarm)
+        self._say_plan(subject, missing, choices)
+        restores = [self._with_source_if_possible(planner, each) for each in restores]
+        for move in moves:
+            for line in volume_plan.stack_file_lines(move, swarm):
+                self.say(line)
+        if self.request.is_plan:
+            return
+        self.confirm(f"Restore {self.request.name} in cluster {self.spec.cluster}?")
+        self._record([*restores, *superseded], records)
+        self._create_services(subject, missing, {name for r in restores for name in r.services})
+        for move in moves:
+            volume_plan.pin_services(self.host, move)
+        self._finish(planner, restores, missing)
+
+    def _with_source_if_possible(
+        self, planner: VolumePlanner, restore: VolumeRestore
+    ) -> VolumeRestore:
+        """Say whether what a restore replaces is backed up first."""
+        if not restore.source:
+            return restore
+        subject = f"What {restore.source} has in {' and '.join(restore.names)} now"
+        reason = "a rehearsal writes nothing" if self.spec.rehearsal else ""
+        if reason := reason or planner.why_not_saved(restore):
+            self.say(one_line(f"{subject} CANNOT be backed up first, because {reason}."))
+            self.say("It is kept on that node, but no command can undo this restore.")
+            return replace(restore, source="", source_id="")
+        self.say(f"{subject} is backed up first, so that you can undo this.")
+        return restore
+
+    def _finish(
+        self, planner: VolumePlanner, restores: Sequence[VolumeRestore], created: Sequence[str]
+    ) -> None:
+        finished = volume_plan.until_finished(self.spec, self.host, restores, self.say)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
+        planner = replace(planner, records=records, swarm=swarm)
+        for each in finished:
+            if each.saved and not each.error:
+                self.say(f"To undo the restore on {each.node}:")
+                self.say(f"  {shlex.join(volume_plan.undo_command(each, planner))}")
+        volume_plan.raise_failures(finished, self.request)
+        volume_plan.until_up(self.host, finished, created, self.request.directory, self.say)
+
+    # -- what is meant
+
+    def _find_subject(self, swarm: SwarmLookup) -> RestoreSubject:
+        request = self.request
+        if request.kind == "volume":
+            return self._find_volume(swarm)
+        if request.new_name:
+            return self._find_renamed(swarm)
+        if request.kind != "stack" and request.name in swarm.by_name:
+            return RestoreSubject([swarm.by_name[request.name]])
+        present = self._members(swarm.services, request.name)
+        # A new stack is in no backup, and that is not worth downloading all of them.
+        is_local = bool(present) and not request.selection.at
+        for backup in self._local_backups() if is_local else self._backups():
+            if saved := self._members(list(backup.services.values()), request.name):
+                missing = [each for each in saved if each.name not in swarm.by_name]
+                return RestoreSubject([*present, *missing], backup)
+        if not present:
+            raise RefusedError(self._why_not_found())
+        return RestoreSubject(present)
+
+    def _members(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
+        """Return the service of this name, or else those of that stack."""
+        kind = self.request.kind
+        named = [each for each in services if each.name == name and kind != "stack"]
+        return named or [each for each in services if each.stack == name and kind != "service"]
+
+    def _find_volume(self, swarm: SwarmLookup) -> RestoreSubject:
+        request = self.request
+        if not self.spec.backups.volumes.repository:
+            raise RefusedError(self._why_nothing())
+        name = (request.new_name or request.name).rstrip("/")
+        users = backup_volumes.users(swarm.by_name, [name])
+        if request.new_name:
+            return RestoreSubject(users, volumes=[name], former_names={name: request.name})
+        if users:
+            return RestoreSubject(users, volumes=[name])
+        # Root on a node has written these names, so none of them may be a path.
+        last = [each for each in self._all_volumes.volumes if each.volume == name][-1:]
+        others = [other for each in last for other in each.stored_with if "/" not in other]
+        unused = [other for other in others if not backup_volumes.users(swarm.by_name, [other])]
+        return RestoreSubject(volumes=[name, *unused])
+
+    def _find_renamed(self, swarm: SwarmLookup) -> RestoreSubject:
+        """Pair a service's volumes with the other's by their targets, and a stack's by name."""
+        old, new = self.request.name, self.request.new_name
+        users = self._members(swarm.services, new)
+        if self.request.kind != "stack" and new in swarm.by_name:
+            saved = (each.services[old] for each in self._backups() if old in each.services)
+            former = swarm.by_name.get(old) or next(saved, None)
+            if former is None:
+                raise RefusedError(self._why_not_found())
+            sources = {mount.target: mount.source for mount in backed_up_mounts(former)}
+            names = {
+                mount.source: sources[mount.target]
+                for mount in backed_up_mounts(users[0])
+                if mount.target in sources
+            }
+        else:
+            stored = {each.volume for each in self._all_volumes.volumes}
+            of_stack = [name for name in stored if name.startswith(f"{old}_")]
+            names = {f"{new}{name.removeprefix(old)}": name for name in of_stack}
+        if not names:
+            raise UsageError(
+                f"--as {new} has to name a stack, or a service that exists and has volumes at the "
+                f"same targets as {old}; for one volume, write volume/NAME"
+            )
+        return RestoreSubject(users, volumes=sorted(names), former_names=names)
+
+    def _why_not_found(self) -> str:
+        request = self.request
+        time = f" up to {request.selection.at}" if request.selection.at else ""
+        return (
+            f"no backup{time} has a {request.kind or 'service or stack'} {request.name}; other "
+            f"things are written KIND/NAME, such as volume/{request.name}. To see the volumes, "
+            f"run: {holds.command(request.directory)}"
+        )
+
+    def _why_nothing(self) -> str:
+        name = self.request.name
+        if self.request.kind == "volume" or not self.spec.backups.volumes.repository:
+            lack = "the spec has no backups.volumes.repository to restore volumes from"
+        else:
+            lack = "it has no volumes that are backed up"
+        if self.request.kind == "volume":
+            return lack
+        return f"the Swarm has {name}, and {lack}: remove it first, if it is to be replaced"
+
+    # -- reading backups
+
+    @cached_property
+    def _storage(self) -> Storage:
+        self.say("Reading the storage.")
+        return repositories.open_storage(self.spec, self.host)
+
+    @cached_property
+    def _cluster_backups(self) -> StoredBackups:
+        return self._storage.read_cluster(is_complete=False)
+
+    @cached_property
+    def _all_volumes(self) -> StoredBackups:
+        return self._read_backups_of(None, ClusterRecords.read(self.spec, self.host))
+
+    def _read_backups_of(
+        self, wanted: Sequence[VolumeRestore] | None, records: ClusterRecords
+    ) -> StoredBackups:
+        volumes = {volume.stored_name for each in wanted or () for volume in each.volumes}
+        stored = replace(self._cluster_backups, problems=())
+        names = storage.repositories_named(stored) | records.repository_names
+        names |= {source.partition(":")[0] for source in self.request.selection.sources}
+        return self._storage.read_volumes(stored, names, lambda name: not wanted or name in volumes)
+
+    def _backups(self) -> Iterator[Backup]:
+        """Yield the cluster's backups that can be opened, the best first.
+
+        That is the newest up to --at. Those on this node need no storage, so without a time they
+        come first. With an exact time, as that of a volume's backup, later ones come last.
+        """
+        if self.given_backup is not None:
+            yield self.given_backup
+            return
+        selection = self.request.selection
+        end = selection.end if selection.at else self.host.clock.now() + CLOCK_TOLERANCE_S
+        local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
+        if not selection.at:
+            yield from self._local_backups()
+        stored = self._cluster_backups.cluster if self.spec.backups.volumes.repository else ()
+        names = backup_names.backup_names({each.name for each in stored} - set(local))
+        names = backup_names.backup_names({*names, *local}) if selection.at else names
+        yield from self._opened([name for name in names[::-1] if _time_of(name) <= end])
+        if selection.is_exact:
+            yield from self._opened([name for name in names if _time_of(name) > end])
+
+    def _local_backups(self) -> Iterator[Backup]:
+        """Yield the backups on this node, the newest first, but for those dated in the future."""
+        end = self.host.clock.now() + CLOCK_TOLERANCE_S
+        local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
+        return self._opened([name for name in local[::-1] if _time_of(name) <= end])
+
+    def _opened(self, names: Sequence[str]) -> Iterator[Backup]:
+        """Yield these backups, but for those that another cluster has sent, such as a rehearsal."""
+        key = contents.encryption_key(load_node_secrets(self.spec, self.host), self.host.pki)
+        for name in names:
+            with contextlib.suppress(RefusedError):
+                if self.host.files.exists(paths.BACKUPS / name):
+                    yield contents.read(self.tools, paths.BACKUPS / name, key)
+                    continue
+                stored = next(each for each in self._cluster_backups.cluster if each.name == name)
+                with self._storage.downloaded(stored) as path:
+                    backup = contents.read(self.tools, path, key)
+                if self._is_own(backup):
+                    yield backup
+
+    def _is_own(self, backup: Backup) -> bool:
+        records, manifest = ClusterRecords.read(self.spec, self.host), backup.manifest
+        if records.restored and manifest.taken_at <= records.restored.taken_at:
+            return True
+        return manifest.lineage in (records.lineage(self.host), *self.request.selection.sources)
+
+    # -- changing
+
+    def _restore_object(self) -> None:
+        request = self.request
+        kind, name, new_name = request.kind, request.name, request.new_name or request.name
+        if new_name in contents.index_by_name(self.tools.swarm_contents(), kind):
+            raise RefusedError(
+                f"the Swarm has a {kind} {new_name}: remove it first, if it is to be replaced, or "
+                "give the restored one another name with --as"
+            )
+        backup = next(
+            (each for each in self._backups() if name in each.objects_by_name(kind)), None
+        )
+        if backup is None:
+            raise RefusedError(self._why_not_found())
+        taken_at = format_time(backup.manifest.taken_at)
+        self.say(f"This creates the {kind} {new_name}, from the backup of {taken_at}.")
+        if not request.is_plan:
+            create_from_backup(kind, name, backup, self.tools, self.say, new_name=request.new_name)
+
+    def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> None:
+        """Refuse if a replica that is stopped for its restore could start beside another one."""
+        targets = {restore.node for restore in restores}
+        services = [
+            service
+            for restore in restores
+            for service in swarm.services_of(restore)
+            if not backup_volumes.is_single(service) and not restore.is_awaited
+            if {node.name for node in swarm.nodes_of(service)} - targets
+        ]
+        local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
+        if objection := data_objection([each for each in local_data if each.node in targets]):
+            raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
+
+    def _say_plan(
+        self, subject: RestoreSubject, missing: Sequence[str], choices: Sequence[Choice]
+    ) -> None:
+        if subject.backup and missing:
+            taken_at = format_time(subject.backup.manifest.taken_at)
+            self.say(f"This creates {', '.join(missing)}, from the backup of {taken_at}.")
+        restores = [each.restore for each in choices]
+        if not restores:
+            return
+        is_kept = all(restore.keeps_existing for restore in restores)
+        self.say(f"This restores{', unless their nodes still have them' if is_kept else ''}:")
+        for line in restore_list.plan_lines(restores):
+            self.say(line)
+        for each in choices:
+            for line in choice.option_lines(each.skipped, self.request.command):
+                self.say(line)
+        if running := sorted({name for each in restores for name in each.services} - set(missing)):
+            self.say(f"Once all is downloaded, the tasks of {', '.join(running)} are replaced.")
+
+    def _record(self, restores: Sequence[VolumeRestore], records: ClusterRecords) -> None:
+        for restore in restores:
+            key = records.keys.volume_restore(restore.id)
+            self.host.consul.transact(Op("set", key, json_records.dump(restore)))
+
+    def _create_services(
+        self, subject: RestoreSubject, names: Sequence[str], held: set[str]
+    ) -> None:
+        if subject.backup is None:
+            return
+        for name in names:
+            service = subject.backup.services[name]
+            create_from_backup(
+                "service",
+                name,
+                subject.backup,
+                self.tools,
+                self.say,
+                is_held=name in held and not service.is_job,
+            )
+            if name not in held and not self.spec.backups.volumes.repository:
+                for line in backup_list.describe_volumes(subject.backup, [service.data]):
+                    self.say(line)
+
+    def _start_empty(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
+        """End all that the subject waits for. No volume is changed."""
+        records, subject = planner.records, planner.subject
+        names = {service.name for service in subject.services}
+        volumes = {*subject.volumes}
+        for _, lost in records.lost_volumes():
+            if any(backup_volumes.mounts(service, lost.name) for service in subject.services):
+                volumes.add(lost.name)
+        own = [
+            each
+            for each in records.restores
+            if each.state != "ended" and (names & set(each.services) or volumes & set(each.names))
+        ]
+        for each in own:
+            volume_plan.refuse_if_set_aside(each, records, self.request.directory)
+        names |= {name for each in own for name in each.services}
+        volumes |= {name for each in own for name in each.names}
+        locations = records.locations(planner.swarm)
+        recorded = {name for each in subject.services for name in locations.volumes_of(each)}
+        unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
+        volumes.update(unreachable)
+        if not (own or missing or volumes or any(map(holds.is_held, subject.services))):
+            self.say(f"{self.request.name} waits for no volume.")
+            return
+        self._say_plan(subject, missing, ())
+        starting = ", ".join(sorted(names)) or "a service"
+        self.say(f"This lets {starting} start without a restore. The backups stay in the storage.")
+        if self.request.is_plan:
+            return
+        self.confirm(f"Start {starting} without the data?")
+        given_up = VolumeRestore(
+            backup_volumes.new_id(planner.now),
+            planner.now,
+            tuple(WantedVolume(name, {}) for name in sorted(volumes)),
+            tuple(sorted(names)),
+            state="ended",
+            replaces=tuple(sorted({repository.name for repository, _ in records.lost_volumes()})),
+            forgets=tuple(sorted(unreachable)),
+        )
+        ended = [
+            replace(each, state="ended", error=each.error or "it was given up") for each in own
+        ]
+        self._record([given_up, *ended], records)
+        self._create_services(subject, missing, set())
+        volume_plan.until_released(self.host, names)
+        self.say(f"Nothing holds {starting} any more.")
+        volume_plan.until_up(self.host, (), names, self.request.directory, self.say)
+
+
+def _time_of(name: str) -> float:
+    return backup_names.taken_at(name) or 0.0
+
+
+# -- Restores one service, secret, config or network from a backup into a running Swarm.
+#
+# Objects that exist are left as they are. With a service, the objects that it uses are restored,
+# too, if the Swarm lacks them.
+
+_NETWORK_KEYS = (
+    "Name",
+    "Driver",
+    "EnableIPv6",
+    "Internal",
+    "Attachable",
+    "Ingress",
+    "Labels",
+    "Scope",
+)
+# The Swarm assigns the VXLAN id, and another network may have it by now.
+_VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+
+
+def create_from_backup(
+    kind: str,
+    name: str,
+    backup: Backup,
+    tools: BackupTools,
+    report: Callable[[str], None],
+    *,
+    new_name: str = "",
+    is_held: bool = False,
+) -> None:
+    """Create an object that the backup has; `report` gets a line for each that is created.
+
+    A service that `is_held` starts no task until its volumes are restored. Raises HostError.
+    """
+    assert backup.store is not None  # a backup without one has no objects
+    restorer = _ObjectRestorer(backup, backup.store, tools.swarm_contents(), tools, report, is_held)
+    restorer.ensure_object(kind, name, new_name)
+
+
+@dataclass
+class _ObjectRestorer:
+    """Creates objects of a backup, and first those that they depend on."""
+
+    backup: Backup
+    store: SwarmStore
+    present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
+    tools: BackupTools
+    report: Callable[[str], None]
+    is_held: bool
+
+    def ensure_object(self, kind: str, name: str, new_name: str = "") -> str:
+        """Return the id that an object has in the Swarm, after creating it if it is missing."""
+        existing = index_by_name(self.present, kind).get(new_name or name)
+        if existing is not None:
+            return _object_id(existing)
+        saved = self.backup.objects_by_name(kind)[name]
+        registry_auth = ""
+        if kind == "network":
+            definition = self._network_definition(saved)
+        elif kind == "service":
+            definition = self._service_definition(saved["Spec"])
+            registry_auth = self.store.registry_auth(_object_id(saved))
+        else:
+            data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
+            definition = {**saved["Spec"], "Data": data}
+        name = new_name or name
+        id_ = self.tools.swarm_create(kind, {**definition, "Name": name}, registry_auth)
+        self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
+        self.report(
+            f"{kind} {name} is back, as it was on {format_minute(self.backup.manifest.taken_at)}"
+        )
+        return id_
+
+    def _network_definition(self, saved: JsonObject) -> JsonObject:
+        """Return the request that creates a network, without what the Swarm had assigned to it."""
+        definition = {key: saved[key] for key in _NETWORK_KEYS if key in saved}
+        options = saved.get("Options") or {}
+        definition["Options"] = {key: options[key] for key in options if key != _VXLAN_ID_OPTION}
+        if self.store.has_own_subnet(_object_id(saved)):
+            definition["IPAM"] = saved["IPAM"]
+        if (saved.get("ConfigFrom") or {}).get("Network"):
+            definition["ConfigFrom"] = saved["ConfigFrom"]
+        return definition
+
+    def _service_definition(self, saved: JsonObject) -> JsonObject:
+        """Return a service's spec with the present ids of its secrets, configs and networks.
+
+        Those that are missing are created.
+        """
+        service = SwarmService.with_spec(saved)
+        hold = holds.constraint(service.name)
+        constraints = [each for each in service.template.constraints if each != hold]
+        definition = copy.deepcopy(with_constraints(service, constraints + [hold] * self.is_held))
+        task = definition["TaskTemplate"]
+        container = task.get("ContainerSpec") or {}
+        for secret in container.get("Secrets") or ():
+            secret["SecretID"] = self.ensure_object("secret", secret["SecretName"])
+        for config in container.get("Configs") or ():
+            config["ConfigID"] = self.ensure_object("config", config["ConfigName"])
+        names = {
+            _object_id(network): name
+            for name, network in self.backup.objects_by_name("network").items()
+        }
+        # Old clients put networks outside the task template, where Engine 29 ignores them.
+        deprecated = definition.pop("Networks", None)
+        task["Networks"] = task.get("Networks") or deprecated or []
+        for attachment in task["Networks"]:
+            if attachment["Target"] in names:  # `host` and `bridge` are unlisted and permanent
+                attachment["Target"] = self.ensure_object("network", names[attachment["Target"]])
+        return definition
+
+
+def _object_id(listed: JsonObject) -> str:
+    return str(listed.get("ID") or listed["Id"])

@@ -1,0 +1,47 @@
+"""Each node gets the password of its own repository."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from nodeagent.agent.features.volume_backups import schedule
+from nodeagent.core import paths
+from nodeagent.core.errors import Secret
+from nodeagent.shared.backups.backup_names import password
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.keys import Backups, Volumes
+from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle
+from tests.unit.fakes import World
+
+
+def with_repository(world: World, repository: str | None) -> World:
+    for machine in world.machines.values():
+        machine.spec = replace(
+            machine.spec, backups=Backups(volumes=Volumes(repository=repository))
+        )
+    run_until_idle(world)
+    return world
+
+
+def test_a_password_is_what_the_manual_derives_with_openssl() -> None:
+    """printf 'restic cluster' | openssl dgst -sha256 -hmac key"""
+    assert password(ServerSecrets(Secret("key"), (), {}), "cluster") == (
+        "d770c86cc341a901fb8450a547892b8320dfb0e534729aad9526d7c2987709b7"
+    )
+
+
+def test_a_machine_with_the_name_of_another_never_uses_its_repository() -> None:
+    world = with_repository(ready_cluster(), "/mnt/away")
+    grants = [schedule.read_grant(each.files) for each in world.machines.values()]
+    assert len({grant.password for grant in grants if grant}) == len(world.machines)
+    worker = world.machines["worker21"]
+    former = schedule.read_grant(worker.files)
+    for file in (paths.VOLUMES_SECRET, paths.VOLUMES_GRANT):
+        worker.files.remove(file)
+    cycle(worker)
+    assert schedule.read_grant(worker.files) is None
+    run_until_idle(world)
+    assert schedule.read_grant(worker.files) not in (None, former)
+
+    with_repository(world, None)
+    assert schedule.read_grant(worker.files) is None
