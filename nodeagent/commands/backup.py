@@ -27,8 +27,8 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
-    from nodeagent.shared.backups.choice import RestoreSource
     from nodeagent.shared.backups.contents import Backup
+    from nodeagent.shared.backups.restore_source import RestoreSource
     from nodeagent.shared.reports.backup_list import BackupListing
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
@@ -95,11 +95,9 @@ def run(arguments: argparse.Namespace) -> int:
     elif arguments.now:
         _take_now()
     else:
-        from nodeagent.agent.features.cluster_backups import backup_job
+        from nodeagent.agent.features.cluster_backups import listing
 
-        return _print_list(
-            backup_job.read_stored_backups(local_backup_job()), is_json=arguments.json
-        )
+        return _print_list(listing.read_stored_backups(local_backup_job()), is_json=arguments.json)
     return Exit.OK
 
 
@@ -171,7 +169,7 @@ def local_backup_job(command: str = "backup") -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.cluster_backups.backup_job import read_stored_backups
+    from nodeagent.agent.features.cluster_backups.listing import read_stored_backups
     from nodeagent.agent.features.cluster_backups.schedule import COMMANDS
     from nodeagent.agent.features.volume_backups import backup_command
     from nodeagent.machine import polling
@@ -314,7 +312,7 @@ def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> 
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
-    from nodeagent.shared.backups.choice import open_local_file
+    from nodeagent.shared.backups.restore_source import open_local_file
     from nodeagent.shared.reports import backup_list
 
     files = LocalFiles()

@@ -235,14 +235,14 @@ def run_try_storage(_arguments: argparse.Namespace) -> int:
 
 
 def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.operations.restore import volume_plan
+    from nodeagent.agent.operations.restore import waiting
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.commands.messages import say
     from nodeagent.shared.backups import holds
 
     local = local_backup_job()
     directory = arguments.directory or holds.directory_name(local.spec)
-    volume_plan.until_cluster_is_restored(local.spec, local.host, directory, say)
+    waiting.until_cluster_is_restored(local.spec, local.host, directory, say)
     return Exit.OK
 
 

@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.directory is not None:
         return _recover_over_ssh(arguments)
     require_root("recover")
-    from nodeagent.agent.operations.recover import recover
+    from nodeagent.agent.operations.recover import recover, recovery_changes
     from nodeagent.machine.local_host import local_host
 
     if arguments.rejoin and arguments.gone:
@@ -56,7 +56,7 @@ def run(arguments: argparse.Namespace) -> int:
             "--rejoin is for servers that survived, and --gone for the server that recovers first"
         )
     host = local_host()
-    copies = recover.new_copies_directory(host.clock.now())
+    copies = recovery_changes.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
     request = recover.RecoveryRequest(copies, gone_servers, arguments.rejoin)
     recover.run(host, request, is_plan=not arguments.yes)

@@ -32,18 +32,14 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
-from nodeagent.laptop.ssh.cluster import (
-    RUN_NODEAGENT,
-    NoMachineAnswers,
-    RemoteCluster,
-    follow_verb,
-)
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, NoMachineAnswers, RemoteCluster, follow_verb
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, storage
-from nodeagent.shared.backups.choice import Chooser, RestoreSource, Selection, open_local_file
+from nodeagent.shared.backups.choice import Chooser, Selection
+from nodeagent.shared.backups.restore_source import RestoreSource, open_local_file
 from nodeagent.shared.backups.storage import Storage, StoredBackups
 from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec import cluster_secrets, spec

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations.restore.restore import create_from_backup
+from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from tests.contract.surroundings import needs_root
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios.restored_swarm import SLEEPER, Manager, boot, until_it_works

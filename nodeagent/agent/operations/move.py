@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.features.volume_backups import repositories, restore_coordinator
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
-from nodeagent.agent.operations.restore import volume_plan
+from nodeagent.agent.operations.restore import pins, volume_plan, waiting
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -65,7 +65,7 @@ class Move:
         if move.source == self.node:
             self.say(f"{self.service} has its volumes on {self.node} already.")
             if not self.is_plan:
-                volume_plan.until_up(self.host, (), move.services, self.directory, self.say)
+                waiting.until_up(self.host, (), move.services, self.directory, self.say)
             return
         self._check_nodes(move, records, swarm)
         self._say_plan(move, records, swarm)
@@ -97,11 +97,11 @@ class Move:
                     restore_coordinator.failed(each, "it was cancelled"), ""
                 ):
                     change.apply(self.host)
-        [ended] = volume_plan.until_finished(self.spec, self.host, [earlier], self.say)
+        [ended] = waiting.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
             again = shlex.join(self._command(self.node))
             raise RefusedError(f"that move was complete already. To move it back:\n  {again}")
-        volume_plan.until_up(self.host, (), ended.services, self.directory, self.say)
+        waiting.until_up(self.host, (), ended.services, self.directory, self.say)
         return True
 
     # -- checking
@@ -158,7 +158,7 @@ class Move:
             if name not in records.nodes or swarm.ready_node(name) is None:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
                 raise RefusedError(f"{name} is not a ready node. These are: {ready}")
-        volume_plan.check_admitted(move, swarm)
+        pins.check_admitted(move, swarm)
         for service in map(swarm.by_name.__getitem__, move.services):
             if service.is_updating or (service.is_job and swarm.running_tasks(service)):
                 activity = "is running" if service.is_job else "is being updated"
@@ -187,7 +187,7 @@ class Move:
             f"the last changes are copied: {names or 'none'}. They get a constraint that keeps "
             "them with their volumes."
         )
-        for line in volume_plan.stack_file_lines(move, swarm):
+        for line in pins.stack_file_lines(move, swarm):
             self.say(line)
 
     # -- moving
@@ -211,8 +211,8 @@ class Move:
             consul_id=records.nodes[move.node].consul_id,
             source_id=records.nodes[move.source].consul_id,
         )
-        advice = list(volume_plan.stack_file_lines(move, SwarmLookup.read(self.host)))
-        volume_plan.pin_services(self.host, move)
+        advice = list(pins.stack_file_lines(move, SwarmLookup.read(self.host)))
+        pins.pin_services(self.host, move)
         keys = records.keys
         self.host.consul.transact(
             *(Op("set", keys.volume_restore(r.id), json_records.dump(r)) for r in (*ended, move))
@@ -221,17 +221,17 @@ class Move:
         return move
 
     def _finish(self, move: VolumeRestore, *, may_return: bool = True) -> None:
-        [ended] = volume_plan.until_finished(self.spec, self.host, [move], self.say)
+        [ended] = waiting.until_finished(self.spec, self.host, [move], self.say)
         if ended.error:
             self.say(f"The move has failed: {ended.error}")
-            volume_plan.until_up(self.host, (), move.services, self.directory, self.say)
+            waiting.until_up(self.host, (), move.services, self.directory, self.say)
             again = shlex.join(move.command)
-            raise volume_plan.RestoreFailed(
+            raise waiting.RestoreFailed(
                 f"{self.service} is still on {move.source}. To try again:\n  {again}"
             )
         try:
-            volume_plan.until_up(self.host, [ended], (), self.directory, self.say)
-        except volume_plan.ServicesNotUp as error:
+            waiting.until_up(self.host, [ended], (), self.directory, self.say)
+        except waiting.ServicesNotUp as error:
             if may_return:
                 self._move_back(ended, error.reasons)
             raise

@@ -8,7 +8,7 @@ from pathlib import Path
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.shared.backups.choice import RestoreSource
+from nodeagent.shared.backups.restore_source import RestoreSource
 
 
 @frozen_dataclass

@@ -16,7 +16,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, 
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.shared import baked_settings
-from nodeagent.shared.backups.choice import RestoreSource
+from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import spec
 from nodeagent.spec.address import is_public
 from nodeagent.spec.keys import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Cluster, Consul

@@ -11,7 +11,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller
-from nodeagent.shared.backups.choice import RestoreSource
+from nodeagent.shared.backups.restore_source import RestoreSource
 
 
 def check_which_cluster(

@@ -18,20 +18,14 @@ import shlex
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S, HOUR_S, MINUTE_S, exact_time, format_size, format_time
-from nodeagent.machine.backup.tools import BackupTools
-from nodeagent.machine.protocols import Files, Pki
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.backup_volumes import is_single
-from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
 from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
-from nodeagent.spec.cluster_secrets import ServerSecrets, load, parse
 
 #: A consistent backup is restored in place of a newer one that is not, up to this much newer.
 PREFER_CONSISTENT_S = DAY_S
@@ -40,6 +34,7 @@ CLOCK_TOLERANCE_S = 5 * MINUTE_S  # between two machines; a later backup is from
 SAME_ROUND_S = 10 * MINUTE_S  # `backup --now` takes all volumes and then the cluster in so long
 SHRINK_DOUBT_S = 30 * DAY_S  # a volume that has been smaller for longer is meant to be
 MAX_OPTIONS = 5
+
 #: The forms of --at, each with the seconds that it stands for.
 _TIME_FORMATS = {"%Y-%m-%d": DAY_S, "%Y-%m-%d %H:%M": MINUTE_S, "%Y-%m-%d %H:%M:%S": 1}
 
@@ -115,7 +110,7 @@ def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[
         yield f"  {shlex.join([*command, *option.selection.words])}"
 
 
-# -- the cluster
+# -- Cluster backups
 
 
 def choose_cluster(
@@ -190,7 +185,7 @@ def end_for_volumes(stored: StoredBackups, name: str, taken_at: float) -> float:
     return math.inf if is_last else taken_at
 
 
-# -- volumes
+# -- Volume backups
 
 
 @frozen_dataclass
@@ -572,50 +567,3 @@ def check_sources(stored: StoredBackups, selection: Selection) -> None:
         if source.partition(":")[0].lower() not in known:
             names = ", ".join(sorted(filter(None, known))) or "none"
             raise UsageError(f"--from {source} has no such backup; these have one: {names}")
-
-
-# -- Opens and checks the backup to restore on the owner's computer, before any machine is changed.
-
-
-@frozen_dataclass
-class RestoreSource:
-    """A backup on the owner's computer."""
-
-    path: Path
-    sha256: str
-    backup: Backup
-    # For the new machines: the owner's secrets, or the backup's if those are newer.
-    keys: ServerSecrets | None
-    selection: Selection = Selection()  # of the volumes' backups
-
-
-def open_local_file(
-    path: Path, cluster: str, secrets_file: Path | None, tools: BackupTools, files: Files, pki: Pki
-) -> RestoreSource:
-    """Open a backup with the owner's keys; raises RefusedError, and HostError."""
-    keys = None
-    if secrets_file is not None and files.exists(secrets_file):
-        loaded = load(secrets_file, "server", files, pki)
-        assert isinstance(loaded, ServerSecrets)
-        keys = loaded
-    backup = contents.read(tools, path, contents.encryption_key(keys, pki))
-    check_cluster(backup, cluster)
-    return RestoreSource(path, tools.digest(path), backup, newer_keys(backup, keys, pki) or keys)
-
-
-def check_cluster(backup: Backup, cluster: str) -> None:
-    backup_cluster = backup.manifest.cluster
-    if backup_cluster != cluster:
-        raise RefusedError(
-            f"the backup is of cluster {backup_cluster}, not of {cluster}: "
-            f"call this one {backup_cluster}"
-        )
-
-
-def newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerSecrets | None:
-    """Return the secrets in a backup if they were rotated after `keys`; else None."""
-    if keys is None:
-        return None
-    saved = parse(backup.secrets, "the backup's secrets.json", "server", pki)
-    assert isinstance(saved, ServerSecrets)
-    return saved if saved.serial > keys.serial else None

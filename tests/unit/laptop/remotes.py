@@ -26,7 +26,7 @@ from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.backups.choice import RestoreSource
+from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb

@@ -18,7 +18,7 @@ from typing import IO, Any
 
 import pytest
 
-from nodeagent.agent.operations.restore import volume_plan
+from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import NodeagentError
 from nodeagent.core.quantities import DAY_S, exact_time
 from nodeagent.laptop import restic_credentials
@@ -117,7 +117,7 @@ class Site:
         spec, host = self.cluster.start(is_rehearsal=server.settings.get("rehearsal", False))
         directory = "".join(options).removeprefix("--directory=") or "demo"
         try:
-            volume_plan.until_cluster_is_restored(spec, host, directory, say)
+            waiting.until_cluster_is_restored(spec, host, directory, say)
         except NodeagentError as error:
             say(f"nodeagent: {error}")
             return error.exit_code

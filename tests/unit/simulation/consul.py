@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.agent.classic import classic_swarm
-from nodeagent.agent.operations.recover.recover import PEERS_JSON
+from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
 from nodeagent.agent.steps.acls import MANAGEMENT_POLICY
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, Secret

@@ -1,7 +1,8 @@
-"""The backup job of a node: it copies the backups that it lacks, takes new ones, and sends them.
+"""The job that takes cluster backups, replicates them between nodes and sends them off-site.
 
-Only one server at a time takes or sends backups. The job can be killed at any point: a file gets
-its final name when it is complete, and is recorded in Consul only after that.
+It runs in a transient unit, which schedule.py starts. A backup is taken on a server without
+stopping anything, and only one server at a time takes or sends backups. The job can be killed at
+any point: a file receives its final name when it is complete, and is recorded in Consul only then.
 """
 
 from __future__ import annotations
@@ -16,14 +17,9 @@ from pathlib import Path
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
-from nodeagent.agent.features.cluster_backups import schedule
-from nodeagent.agent.features.cluster_backups.schedule import summarise
-from nodeagent.agent.features.volume_backups import backup_command, restore_coordinator
-from nodeagent.agent.features.volume_backups.restore_coordinator import (
-    ClusterRecords,
-    backed_up_volumes,
-    read_if_possible,
-)
+from nodeagent.agent.features.cluster_backups import retention, schedule
+from nodeagent.agent.features.volume_backups import cluster_records
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps import acls, swarm_mode
 from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths
@@ -35,7 +31,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, status_message
+from nodeagent.shared.backups import backup_names, contents, holds
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
@@ -50,7 +46,6 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
-from nodeagent.shared.reports.backup_list import BackupListing, ListedBackup
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import Secrets
 from nodeagent.spec.keys import SEND_TO_RESTIC
@@ -61,6 +56,10 @@ log = logging.getLogger(__name__)
 REPLICA_HOLDERS = 2  # how many workers store copies, in addition to all servers
 COMMAND_TIMEOUT_S = 3600.0  # for `backups.before` and `backups.send`
 CLAIM_TIMEOUT_S = 3 * COMMAND_TIMEOUT_S  # after which a claim counts as abandoned
+MAX_ATTEMPTS = 8  # to get Consul's snapshot, and to read the Swarm's Raft log
+RETRY_S = 0.5
+NEW_FILE = paths.BACKUP_WORK / "new"
+USER_FILES = paths.BACKUP_WORK / "files"  # where the command `backups.before` writes its files
 
 
 @frozen_dataclass
@@ -223,7 +222,7 @@ class BackupJob:
         ]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
         state = schedule.current_state(self.spec.backups, self.read_index(), self.host.files, now)
-        for name in sizes.keys() - schedule.retained(sizes, state.max_bytes):
+        for name in sizes.keys() - retention.retained(sizes, state.max_bytes):
             self.host.files.remove(paths.BACKUPS / name)
 
     @contextlib.contextmanager
@@ -291,12 +290,7 @@ def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
     return replace(index, backups=tuple(backups), sent_at=sent_at, failures=failures)
 
 
-# -- Takes one backup on a server, without stopping anything.
-
-MAX_ATTEMPTS = 8  # to get Consul's snapshot, and to read the Swarm's Raft log
-RETRY_S = 0.5
-NEW_FILE = paths.BACKUP_WORK / "new"
-USER_FILES = paths.BACKUP_WORK / "files"  # where the command `backups.before` writes its files
+# -- Taking one backup
 
 
 def load_node_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
@@ -349,7 +343,7 @@ def _collect_contents(
     records = ClusterRecords.read(spec, host)
     manifest = replace(manifest, lineage=records.lineage(host), restored_at=records.restored_at)
     if is_native and spec.backups.volumes.repository:
-        manifest = _with_repositories(manifest, records, restore_coordinator.SwarmLookup.read(host))
+        manifest = _with_repositories(manifest, records, cluster_records.SwarmLookup.read(host))
     snapshot = _consul_snapshot(host, tools)
     store = None
     listed: JsonObject = {}
@@ -466,13 +460,13 @@ def _cluster_nodes(
 
 
 def _with_repositories(
-    manifest: BackupManifest, records: ClusterRecords, swarm: restore_coordinator.SwarmLookup
+    manifest: BackupManifest, records: ClusterRecords, swarm: cluster_records.SwarmLookup
 ) -> BackupManifest:
     """Add where each node's volumes are backed up, and which services have their data on it."""
     nodes, locations = [], records.locations(swarm)
     for node in manifest.nodes:
         repository = records.repository_of(node.name)
-        services = restore_coordinator.services_with_data(swarm, locations, node.swarm_node_id)
+        services = cluster_records.services_with_data(swarm, locations, node.swarm_node_id)
         services = services if repository else ()
         nodes.append(replace(node, repository=repository, services_with_data=services))
     return replace(
@@ -481,38 +475,3 @@ def _with_repositories(
         repositories=tuple(records.repositories),
         shared={node.name: records.shared_storage(node.name) for node in nodes},
     )
-
-
-# -- Reads the backups of the cluster, and those on this node, for `nodeagent backup`.
-
-
-def read_stored_backups(job: BackupJob) -> BackupListing:
-    """Return the list. If Consul does not answer, it still has this node's files.
-
-    That is when they are needed most.
-    """
-    now = job.host.clock.now()
-    index = BackupIndex()
-    message = "Consul does not answer, so these are only this node's"
-    with contextlib.suppress(HostError):
-        index = job.read_index()
-        state = schedule.current_state(job.spec.backups, index, job.host.files, now)
-        summary = replace(summarise(job.spec, index, None, state), error="")
-        message = status_message.message(summary, now)
-    local_names = backup_names.backup_names(job.host.files.names(paths.BACKUPS))
-    stored = {each.name: each for each in index.backups}
-    backups = []
-    for name in reversed(backup_names.backup_names({*local_names, *stored})):
-        size = stored[name].size if name in stored else job.tools.size(paths.BACKUPS / name)
-        is_sent = name in stored and stored[name].is_sent
-        backups.append(
-            ListedBackup(
-                name, backup_names.taken_at(name) or 0.0, size, name in local_names, is_sent
-            )
-        )
-    failures = {name: failure.error for name, failure in index.failures.items()}
-    missing = backup_volumes.missing_in_swarm(
-        job.host, backed_up_volumes(read_if_possible(job.spec, job.host))
-    )
-    listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)
-    return backup_command.add_to(listing, job.spec, job.host)

@@ -1,27 +1,26 @@
-"""Restores a cluster from a backup. Each new server runs this, and one of them does the work.
+"""Restores a whole cluster from a backup. Every new server runs this, and one does the work.
 
 1. A server claims the empty Consul and restores its snapshot. That also restores the claim under
-   which the backup was taken, which shows all servers that they must not continue yet.
+   which the backup was taken, which tells all servers that they must not continue yet.
 2. A server claims the rest of the work. It joins the surviving workers to Consul, makes its Engine
    the only manager of the restored Swarm, and removes the former managers.
 3. It marks the restore as complete. The agents continue as on any new machine of a running cluster.
-4. For a day, new machines get the labels and the volumes of the nodes that are gone, from the
-   backups that `_next_volume_changes` chooses.
+4. For one day, new machines inherit the labels and the volumes of the lost nodes
+   (replacements.py). `_next_volume_changes` chooses the snapshots of those volumes.
 
-A rehearsal forgets the addresses of the former nodes before anything can use them, since they run.
+A rehearsal drops the addresses of the former nodes before anything can use them, because those
+nodes are still running.
 
-It is built like a step: each round starts from the present state, so a kill at any point is
-harmless. The agent starts it, and shows what it waits for (agent/steps/quorum.py).
+The code is built like a step: each round starts from the current state, so it can be killed at any
+point. The agent starts it, and shows what it is waiting for (agent/steps/quorum.py).
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, repeat
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import (
@@ -33,7 +32,6 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.cluster_changes import (
     DeleteKeys,
-    DeleteToken,
     DeregisterFormerNode,
     LeaveSwarm,
     RemoveSwarmNode,
@@ -44,14 +42,19 @@ from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.features import ports
 from nodeagent.agent.features.cluster_backups import backup_job
-from nodeagent.agent.features.volume_backups import awaited, repositories, restore_coordinator
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
+from nodeagent.agent.features.volume_backups import (
+    awaited,
+    cluster_records,
+    repositories,
+    restore_coordinator,
+)
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
 from nodeagent.agent.steps import quorum, swarm_mode
-from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import DAY_S, version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.backup.tools import BackupTools
@@ -60,8 +63,9 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds
-from nodeagent.shared.backups.choice import Chooser, Selection, check_cluster, newer_keys
+from nodeagent.shared.backups.choice import Chooser, Selection
 from nodeagent.shared.backups.contents import Backup
+from nodeagent.shared.backups.restore_source import check_cluster, newer_keys
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     BackupIndex,
@@ -85,6 +89,10 @@ KNOCK_S = 0.5  # for a few knocks, of which one may be lost
 MIN_INTERVAL_S = 0.2  # between two rounds
 MAX_INTERVAL_S = 15.0
 BACKOFF_FACTOR = 0.02  # the interval grows by this fraction of the time since the start
+JOIN_TIMEOUT_S = 120.0  # for all new machines to join, before a volume is given to any of them
+# How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
+# cluster did not know its token.
+WORKERS_TIMEOUT_S = 60.0
 
 
 @frozen_dataclass
@@ -108,6 +116,125 @@ class ClusterRestoreState:
 
     def is_alive(self, node: str) -> bool:
         return any(member.name == node for member in self.members)
+
+
+# -- Changes
+
+
+@frozen_dataclass
+class RestoreConsul:
+    """Replace all of Consul's data by the backup's snapshot."""
+
+    tools: BackupTools
+    backup: Backup
+
+    def __str__(self) -> str:
+        return "restore Consul's data"
+
+    def apply(self, _host: Host) -> None:
+        self.tools.restore_consul(self.backup.consul)
+
+
+@frozen_dataclass
+class RegisterMembers:
+    """Register the new machines again: the snapshot removed them from the catalogue and DNS."""
+
+    tools: BackupTools
+    members: tuple[Member, ...]
+
+    def __str__(self) -> str:
+        return "enter the new machines in Consul's catalogue"
+
+    def apply(self, _host: Host) -> None:
+        for member in self.members:
+            with contextlib.suppress(HostError):  # then Consul's leader does it, a minute later
+                self.tools.register_member(member)
+
+
+@frozen_dataclass
+class RejoinWorkers:
+    """Join the live workers at these addresses to Consul: they know none of the new servers."""
+
+    tools: BackupTools
+    addresses: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return "join the surviving workers to Consul"
+
+    def apply(self, host: Host) -> None:
+        present = {member.address for member in host.consul.members() if member.alive}
+        absent = set(self.addresses) - present
+        for address in self.tools.reachable_addresses(absent, port_numbers.CONSUL_GOSSIP_PORT):
+            with contextlib.suppress(HostError):  # a node of another cluster has the address now
+                host.consul.join(address)
+
+
+@frozen_dataclass
+class RestoreSwarm:
+    """Start the Swarm, once the Engines of the surviving workers try to connect to this server.
+
+    A Swarm gives up the tasks of any node that it has not heard from in its first 30 s (swarmkit
+    manager/dispatcher, `markNodesUnknown`).
+    """
+
+    tools: BackupTools
+    backup: Backup
+    address: str
+    restores: tuple[VolumeRestore, ...] = ()  # of volumes, for which services have to wait
+
+    def __str__(self) -> str:
+        return "restore the Swarm"
+
+    def apply(self, host: Host) -> None:
+        assert self.backup.store is not None
+        worker_ids = {node.consul_id for node in self.backup.manifest.nodes if not node.is_server}
+        live_members = [member for member in host.consul.members() if member.alive]
+        survivors = [member.address for member in live_members if member.node_id in worker_ids]
+        self.tools.wait_for_connections(self.address, survivors, WORKERS_TIMEOUT_S)
+        directory = swarm_mode.data_root(host) / "swarm"
+        swarm_spec = self.backup.listed["swarm"]["Spec"]
+        services = self.backup.services.values()
+        store = restore_coordinator.with_holds(self.backup.store, services, self.restores)
+        self.tools.restore_swarm(directory, store, swarm_spec, self.address)
+
+
+@frozen_dataclass
+class FinishRestore:
+    """Release the claim and let all nodes continue, unless another server has taken it over."""
+
+    tools: BackupTools
+    spec: NodeSpec
+    restored: RestoreRecord
+    entries: Entries = field(repr=False)  # as they were read
+
+    def __str__(self) -> str:
+        return "mark the restore as complete for all nodes"
+
+    def apply(self, host: Host) -> None:
+        keys = KvKeys(self.spec.key_prefix)
+        restored = replace(self.restored, is_done=True)
+        claim_index = self.entries[keys.backup_claim].index
+        host.consul.transact(
+            Op("cas", keys.backup_claim, json_records.dump(BackupClaim()), index=claim_index),
+            Op("set", keys.restored, json_records.dump(restored)),
+            Op("set", keys.backup_index, json_records.dump(self._first_index(host))),
+        )
+
+    def _first_index(self, host: Host) -> BackupIndex:
+        """Store the restored file as the new cluster's first backup, and return the index.
+
+        It counts as sent, because it came from outside the cluster.
+        """
+        sha256, taken_at = self.restored.sha256, self.restored.taken_at
+        name = backup_names.file_name(self.spec.cluster, taken_at, sha256)
+        path = paths.BACKUPS / name
+        host.files.make_private_directory(paths.BACKUPS)
+        host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)
+        first = StoredBackup(name, sha256, self.tools.size(path), is_sent=True)
+        return BackupIndex((first,), taken_at=taken_at, sent_at=taken_at)
+
+
+# -- Rounds
 
 
 def observe(spec: NodeSpec, host: Host) -> ClusterRestoreState:
@@ -372,7 +499,7 @@ def _await_volumes(
     for restore in restores:
         yield from records.write_restore(restore, "record which volumes are to be restored")
     yield from restore_coordinator.publish_awaited(
-        records, restores, restore_coordinator.SwarmLookup((), (), ())
+        records, restores, cluster_records.SwarmLookup((), (), ())
     )
 
 
@@ -422,7 +549,7 @@ def _remove_former_managers(state: ClusterRestoreState, swarm: SwarmInfo) -> lis
     return [RemoveSwarmNode(node.id, f"the former {node.name}") for node in former]
 
 
-# -- Gets and checks the backup to restore on each new server, before anything is changed.
+# -- Fetching the backup
 
 
 def _open_on_server(
@@ -476,12 +603,7 @@ def _check_compatibility(spec: NodeSpec, host: Host, backup: Backup) -> None:
         )
 
 
-# -- After a cluster's restore, chooses the backups of its volumes, and nodes for those without one.
-#
-# It makes the choice that the owner's computer has shown before it changed any machine. Where that
-# is doubtful, as with user-data that nobody has checked, the services wait for `nodeagent restore`.
-
-JOIN_TIMEOUT_S = 120.0  # for all new machines to join, before a volume is given to any of them
+# -- Choosing volume backups
 
 
 def _next_volume_changes(
@@ -561,294 +683,3 @@ def _with_backups(restore: VolumeRestore, chooser: Chooser) -> VolumeRestore:
     if chosen.doubts:
         return replace(restore, is_automatic=False, error=safe_line(chosen.doubts[0].reason))
     return replace(chosen.restore, state="downloading", error="")
-
-
-# -- The changes by which a server restores its cluster; the first part has their order.
-
-# How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
-# cluster did not know its token.
-WORKERS_TIMEOUT_S = 60.0
-
-
-@frozen_dataclass
-class RestoreConsul:
-    """Replace all of Consul's data by the backup's snapshot."""
-
-    tools: BackupTools
-    backup: Backup
-
-    def __str__(self) -> str:
-        return "restore Consul's data"
-
-    def apply(self, _host: Host) -> None:
-        self.tools.restore_consul(self.backup.consul)
-
-
-@frozen_dataclass
-class RegisterMembers:
-    """Register the new machines again: the snapshot removed them from the catalogue and DNS."""
-
-    tools: BackupTools
-    members: tuple[Member, ...]
-
-    def __str__(self) -> str:
-        return "enter the new machines in Consul's catalogue"
-
-    def apply(self, _host: Host) -> None:
-        for member in self.members:
-            with contextlib.suppress(HostError):  # then Consul's leader does it, a minute later
-                self.tools.register_member(member)
-
-
-@frozen_dataclass
-class RejoinWorkers:
-    """Join the live workers at these addresses to Consul: they know none of the new servers."""
-
-    tools: BackupTools
-    addresses: tuple[str, ...]
-
-    def __str__(self) -> str:
-        return "join the surviving workers to Consul"
-
-    def apply(self, host: Host) -> None:
-        present = {member.address for member in host.consul.members() if member.alive}
-        absent = set(self.addresses) - present
-        for address in self.tools.reachable_addresses(absent, port_numbers.CONSUL_GOSSIP_PORT):
-            with contextlib.suppress(HostError):  # a node of another cluster has the address now
-                host.consul.join(address)
-
-
-@frozen_dataclass
-class RestoreSwarm:
-    """Start the Swarm, once the Engines of the surviving workers try to connect to this server.
-
-    A Swarm gives up the tasks of any node that it has not heard from in its first 30 s (swarmkit
-    manager/dispatcher, `markNodesUnknown`).
-    """
-
-    tools: BackupTools
-    backup: Backup
-    address: str
-    restores: tuple[VolumeRestore, ...] = ()  # of volumes, for which services have to wait
-
-    def __str__(self) -> str:
-        return "restore the Swarm"
-
-    def apply(self, host: Host) -> None:
-        assert self.backup.store is not None
-        worker_ids = {node.consul_id for node in self.backup.manifest.nodes if not node.is_server}
-        live_members = [member for member in host.consul.members() if member.alive]
-        survivors = [member.address for member in live_members if member.node_id in worker_ids]
-        self.tools.wait_for_connections(self.address, survivors, WORKERS_TIMEOUT_S)
-        directory = swarm_mode.data_root(host) / "swarm"
-        swarm_spec = self.backup.listed["swarm"]["Spec"]
-        services = self.backup.services.values()
-        store = restore_coordinator.with_holds(self.backup.store, services, self.restores)
-        self.tools.restore_swarm(directory, store, swarm_spec, self.address)
-
-
-@frozen_dataclass
-class FinishRestore:
-    """Release the claim and let all nodes continue, unless another server has taken it over."""
-
-    tools: BackupTools
-    spec: NodeSpec
-    restored: RestoreRecord
-    entries: Entries = field(repr=False)  # as they were read
-
-    def __str__(self) -> str:
-        return "mark the restore as complete for all nodes"
-
-    def apply(self, host: Host) -> None:
-        keys = KvKeys(self.spec.key_prefix)
-        restored = replace(self.restored, is_done=True)
-        claim_index = self.entries[keys.backup_claim].index
-        host.consul.transact(
-            Op("cas", keys.backup_claim, json_records.dump(BackupClaim()), index=claim_index),
-            Op("set", keys.restored, json_records.dump(restored)),
-            Op("set", keys.backup_index, json_records.dump(self._first_index(host))),
-        )
-
-    def _first_index(self, host: Host) -> BackupIndex:
-        """Store the restored file as the new cluster's first backup, and return the index.
-
-        It counts as sent, because it came from outside the cluster.
-        """
-        sha256, taken_at = self.restored.sha256, self.restored.taken_at
-        name = backup_names.file_name(self.spec.cluster, taken_at, sha256)
-        path = paths.BACKUPS / name
-        host.files.make_private_directory(paths.BACKUPS)
-        host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)
-        first = StoredBackup(name, sha256, self.tools.size(path), is_sent=True)
-        return BackupIndex((first,), taken_at=taken_at, sent_at=taken_at)
-
-
-@frozen_dataclass
-class SetRecord:
-    """Write one of the cluster's keys in Consul unconditionally, without compare-and-set."""
-
-    key: str
-    value: str
-    reason: str
-
-    def __str__(self) -> str:
-        return self.reason
-
-    def apply(self, host: Host) -> None:
-        host.consul.transact(Op("set", self.key, self.value))
-
-
-# -- After a restore, gives each new machine the labels and the volumes of a node that is gone.
-#
-# A machine with the hostname of a former node replaces that node at once. The others are matched by
-# role, in the order of their names, once there are enough of them for all former nodes. Until then
-# a machine with the right hostname may still be booting.
-
-MAX_UNASSIGNED_S = DAY_S  # after a restore; a machine that joins later replaces no node
-
-
-def assign_replacements(
-    spec: NodeSpec,
-    entries: Entries,
-    members: Sequence[Member],
-    tokens: Mapping[str, Token],
-    restored: RestoreRecord,
-    now: float,
-    *,
-    are_all: bool = False,
-) -> list[Change]:
-    """Return the changes that assign new machines to former nodes, as far as possible now.
-
-    `members` are the live members of Consul; if they `are_all`, no other machine is waited for.
-    """
-    live_ids = {member.node_id for member in members}
-    returned = [node for node in restored.unassigned if node.consul_id in live_ids]
-    unassigned = [node for node in restored.unassigned if node not in returned]
-    assigned = [*restored.assigned, *(node.consul_id for node in returned)]
-    records = ClusterRecords(KvKeys(spec.key_prefix), entries, {})
-    changes = [change for node in returned for change in _keep_volumes(records, node)]
-    new_members = [member for member in members if member.node_id not in assigned]
-    if abs(now - restored.at) > MAX_UNASSIGNED_S:  # the step `members` removes them as usual
-        unassigned = []
-        for restore in records.unchosen:
-            reason = "leave it to the owner where the volumes of a former node are restored"
-            changes += records.write_restore(replace(restore, is_automatic=False), reason)
-    for former, replacement in list(match_replacements(unassigned, new_members, are_all=are_all)):
-        if replacement is not None:
-            changes += _pass_volumes(records, former, replacement)
-        changes += _replacement_changes(spec, tokens, former, replacement)
-        unassigned.remove(former)
-        if replacement is not None:
-            assigned.append(replacement.node_id)
-    if len(unassigned) == len(restored.unassigned):
-        return []
-    key = KvKeys(spec.key_prefix).restored
-    new_record = replace(
-        restored, unassigned=tuple(unassigned), assigned=tuple(assigned) if unassigned else ()
-    )
-    missing_names = ", ".join(node.name for node in unassigned) or "none"
-    reason = f"record which nodes are still missing: {missing_names}"
-    return [
-        *changes,
-        UpdateRecord(key, json_records.dump(new_record), entries[key].index, reason),
-    ]
-
-
-def assign_all(
-    spec: NodeSpec, host: Host, records: ClusterRecords, members: Sequence[Member]
-) -> None:
-    """Assign what can be assigned, and give up on the other former nodes; raises HostError."""
-    assert records.restored is not None
-    tokens, now = host.consul.tokens() if spec.is_secured else {}, host.clock.now()
-    for assignment in assign_replacements(
-        spec, records.entries, members, tokens, records.restored, now, are_all=True
-    ):
-        assignment.apply(host)
-
-
-def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:
-    """Whether `assign_replacements` has work with these live members."""
-    if any(member.node_id == node.consul_id for node in restored.unassigned for member in members):
-        return True
-    new_members = [member for member in members if member.node_id not in restored.assigned]
-    return any(match_replacements(restored.unassigned, new_members))
-
-
-def match_replacements(
-    unassigned: Sequence[FormerNode], new_members: Sequence[Member], *, are_all: bool = False
-) -> Iterator[tuple[FormerNode, Member | None]]:
-    """Yield each former node that can be matched now, with its replacement.
-
-    The replacement is None for a server if the new cluster has fewer servers than the old one.
-    """
-    by_name = {member.name: member for member in new_members}
-    for former in unassigned:
-        if former.name in by_name:
-            yield former, by_name[former.name]
-    taken_names = by_name.keys() & {former.name for former in unassigned}
-    unmatched = sorted(
-        (each for each in unassigned if each.name not in taken_names), key=_natural_sort_key
-    )
-    others = sorted(
-        (each for each in new_members if each.name not in taken_names), key=_natural_sort_key
-    )
-    former_workers = [each for each in unmatched if not each.is_server]
-    workers = [each for each in others if not each.server]
-    if are_all or len(workers) >= len(former_workers):
-        yield from zip(former_workers, chain(workers, repeat(None)), strict=False)
-    # Consul elects its first leader when all servers have joined, so no more will come.
-    servers = (each for each in others if each.server)
-    for former in unmatched:
-        if former.is_server:
-            yield former, next(servers, None)
-
-
-def _natural_sort_key(node: FormerNode | Member) -> str:
-    """Return a key that sorts worker2 before worker10."""
-    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), node.name)
-
-
-def _pass_volumes(records: ClusterRecords, former: FormerNode, new: Member) -> Iterator[Change]:
-    for restore in records.unchosen:
-        if restore.repository == former.repository:
-            reason = f"have {new.name} restore the volumes of the former {former.name}"
-            yield from records.write_restore(
-                replace(restore, node=new.name, consul_id=new.node_id), reason
-            )
-
-
-def _keep_volumes(records: ClusterRecords, survivor: FormerNode) -> Iterator[Change]:
-    for restore in records.unchosen:
-        if restore.repository == survivor.repository:
-            message = f"it has survived, and keeps {', '.join(restore.names)}"
-            kept = replace(restore, state="done", node=survivor.name, message=message)
-            yield from records.write_restore(kept, f"record that {survivor.name} keeps its volumes")
-
-
-def _replacement_changes(
-    spec: NodeSpec, tokens: Mapping[str, Token], former: FormerNode, replacement: Member | None
-) -> Iterator[Change]:
-    """Yield the changes that pass a former node's labels to its replacement, and retire it.
-
-    The step `members` does the rest: it applies the saved labels, and removes nodes that have left.
-    """
-    keys = KvKeys(spec.key_prefix)
-    if replacement is not None:
-        saved = SavedLabels("", replacement.node_id, former.labels, former.availability)
-        if not saved.is_default:
-            # Labels that the servers have saved for the replacement meanwhile can be overwritten,
-            # because the Swarm has them, too.
-            name = replacement.name
-            reason = f"give {name} the labels and the availability of the former {former.name}"
-            yield SetRecord(labels_key(spec, name), json_records.dump(saved), reason)
-    if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
-        yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
-    if replacement is None or replacement.name != former.name:
-        reason = f"record that {former.name} is gone for good"
-        yield SetRecord(keys.leaving(former.name), f"left {former.swarm_node_id or 'none'}", reason)
-        return
-    if former.is_server and not replacement.server:
-        yield DeleteKeys((keys.server(former.name),), f"free the name {former.name}")
-    for token in tokens.values():
-        if token.description in former.tokens:  # the replacement's has another description
-            yield DeleteToken(token.accessor, token.description)

@@ -1,18 +1,19 @@
-"""The agent's part of the cluster's backups: when they are due, which are kept, and their status.
+"""Decides when cluster backups are due, starts the backup job, and summarises their state.
 
-The timer compares the list of backups in Consul with this node's saved state and the rules of
-retention, and starts the job of job.py if there is work.
+This is the only part of cluster backups that runs inside the agent. Once in each full round, the
+timer reads the backup index from Consul and writes a summary for `status` and `diagnose`. If a
+backup has to be taken, copied or sent, it starts backup_job.py in a transient unit.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.volume_backups.restore_coordinator import (
+from nodeagent.agent.features.cluster_backups.retention import retained
+from nodeagent.agent.features.volume_backups.cluster_records import (
     backed_up_volumes,
     read_if_possible,
 )
@@ -21,7 +22,7 @@ from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
-from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import Redactor
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Files, Host
@@ -39,20 +40,32 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
 from nodeagent.spec.spec import NodeSpec
 
-# -- When backups are due to be taken, copied and sent; starts the job for that in a transient unit.
-#
-# The agent itself only reads the backup index once in a full round, and writes a summary of it for
-# `status` and `diagnose`.
-
 # A new cluster is empty at first, so its first backup waits until it has been ready for so long.
 FIRST_BACKUP_DELAY_S = 600.0
 RETRY_S = 300.0  # after a failure
+
+#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
+SMALLER_SIZE_DELAY_S = 7 * DAY_S
+WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
+MAX_ERROR_LENGTH = 300  # characters
+SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
+STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
+COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
 BACKUP = StartTransientUnit(
     paths.BACKUP_UNIT,
     "take, copy and send backups",
     (str(paths.LAUNCHER), "backup-here"),
     ("LogLevelMax=notice", "Nice=10"),
 )
+
+
+@frozen_dataclass
+class BackupState:
+    """The content of paths.BACKUP_STATE. Times are in s since 1970, and 0 where there is none."""
+
+    waiting_since: Seconds  # for the cluster's first backup
+    max_bytes: int  # the size limit that is in force
+    lowered_at: Seconds  # since when the spec has had a smaller one
 
 
 class BackupTimer:
@@ -123,6 +136,9 @@ class BackupTimer:
         return "copy" if backups_to_copy(spec, index, local_names) else ""
 
 
+# -- Due tasks
+
+
 def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
     """Whether this node is to take a backup.
 
@@ -149,7 +165,32 @@ def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
     return failure is not None and abs(now - failure.at) < RETRY_S
 
 
-# -- Summarises the state of the backups, for `status` and `diagnose` on every node.
+def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:
+    """Whether a node stores copies of the backups: all servers do, and a few workers."""
+    return spec.is_server or node in index.replica_holders
+
+
+def backups_to_copy(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str]
+) -> list[StoredBackup]:
+    """Return the backups that a replica holder lacks and would keep, the newest first."""
+    missing = [each for each in reversed(index.backups) if each.name not in local_names]
+    if not missing:
+        return []
+    sizes = dict.fromkeys(local_names, 0) | {each.name: each.size for each in index.backups}
+    retained_names = retained(sizes, spec.backups.size_bytes)
+    return [each for each in missing if each.name in retained_names]
+
+
+def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
+    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
+    names = backup_names(local_names)
+    if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
+        return []
+    return names
+
+
+# -- Summary
 
 
 def summarise(
@@ -193,17 +234,7 @@ def _describe_failure(name: str) -> str:
     return f"{name} has failed" if name in COMMANDS else f"{name} could take none"
 
 
-# -- Reads and writes the cluster's list of backups in Consul.
-#
-# Workers read the list, and an error may quote a password, as the output of `backups.before` and
-# `backups.send` often does. So the list says only what has failed and when. The errors themselves
-# are redacted, and stored under a key that only servers can read.
-
-WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
-MAX_ERROR_LENGTH = 300  # characters
-SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
-STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
-COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
+# -- Backup index
 
 
 def read_index(spec: NodeSpec, host: Host) -> BackupIndex:
@@ -254,18 +285,7 @@ def _get(host: Host, key: str) -> Entry:
     return host.consul.get(key).get(key, ABSENT)
 
 
-# -- What a node has to remember about backups across restarts of its agent, and across reboots.
-#
-# Only the agent saves it. The backup job works out the same from what is saved.
-
-
-@frozen_dataclass
-class BackupState:
-    """The content of paths.BACKUP_STATE. Times are in s since 1970, and 0 where there is none."""
-
-    waiting_since: Seconds  # for the cluster's first backup
-    max_bytes: int  # the size limit that is in force
-    lowered_at: Seconds  # since when the spec has had a smaller one
+# -- Saved state
 
 
 def current_state(settings: Backups, index: BackupIndex, files: Files, now: float) -> BackupState:
@@ -286,95 +306,3 @@ def _save_state(state: BackupState, files: Files) -> None:
     text = json_records.dump(state)
     if text != files.read(paths.BACKUP_STATE):
         files.write(paths.BACKUP_STATE, text, 0o600)
-
-
-# -- The retention of backups: which a node keeps, and which it copies or removes.
-#
-# Each node decides by the files that it has, never by what is missing in Consul. So no backup is
-# deleted because Consul has lost its data or was restored to older data.
-
-#: Pairs of a period, as a format of strftime, and a count. The newest backup of each of the last 7
-#: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
-#: allow all of them, they have priority in this order.
-PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
-#: The storage keeps all backups of two days. The rest is for a clock that jumps.
-LAST_DAYS_S = 2.5 * DAY_S
-#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
-SMALLER_SIZE_DELAY_S = 7 * DAY_S
-
-
-def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
-    """Return the names of the backups to keep; the newest is kept however large it is."""
-    newest_first = backup_names(sizes)[::-1]
-    by_priority: list[str] = []
-    for pattern, count in PERIODS:
-        newest_by_period: dict[str, str] = {}
-        for name in newest_first:
-            newest_by_period.setdefault(time.strftime(pattern, time.gmtime(taken_at(name))), name)
-        by_priority += list(newest_by_period.values())[:count]
-    retained_names: set[str] = set()
-    total_bytes = 0
-    for name in dict.fromkeys(by_priority):
-        total_bytes += sizes[name]
-        if retained_names and total_bytes > max_bytes:
-            break
-        retained_names.add(name)
-    return retained_names
-
-
-def retained_of_periods(times: Sequence[float], now: float) -> set[int]:
-    """Return the positions of the backups that the storage keeps for PERIODS.
-
-    They are given in the order in which they were taken. One from the future stays, and displaces
-    no other.
-    """
-    kept = {position for position, at in enumerate(times) if at > now}
-    last_first = [position for position in reversed(range(len(times))) if position not in kept]
-    for pattern, count in PERIODS:
-        last_by_period: dict[str, int] = {}
-        for position in last_first:
-            period = time.strftime(pattern, time.gmtime(times[position]))
-            last_by_period.setdefault(period, position)
-        kept.update(list(last_by_period.values())[:count])
-    return kept
-
-
-def of_last_days(times: Sequence[float], every_s: int) -> set[int]:
-    """Return the positions of the backups of LAST_DAYS_S, given as for `retained_of_periods`.
-
-    No gap between two counts for more than the schedule has. So none is removed early because the
-    clock has jumped, or the machine was off.
-    """
-    kept = set()
-    age_s = 0.0
-    for position in reversed(range(len(times))):
-        kept.add(position)
-        if age_s > LAST_DAYS_S:
-            break
-        age_s += min(abs(times[position] - times[position - 1]), every_s or HOUR_S)
-    return kept
-
-
-def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:
-    """Whether a node stores copies of the backups: all servers do, and a few workers."""
-    return spec.is_server or node in index.replica_holders
-
-
-def backups_to_copy(
-    spec: NodeSpec, index: BackupIndex, local_names: Collection[str]
-) -> list[StoredBackup]:
-    """Return the backups that a replica holder lacks and would keep, the newest first."""
-    missing = [each for each in reversed(index.backups) if each.name not in local_names]
-    if not missing:
-        return []
-    sizes = dict.fromkeys(local_names, 0) | {each.name: each.size for each in index.backups}
-    retained_names = retained(sizes, spec.backups.size_bytes)
-    return [each for each in missing if each.name in retained_names]
-
-
-def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
-    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
-    names = backup_names(local_names)
-    if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
-        return []
-    return names

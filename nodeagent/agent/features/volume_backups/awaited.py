@@ -102,10 +102,10 @@ class BlockVolumes:
         return JOB.purpose
 
     def apply(self, host: Host) -> None:
-        from nodeagent.agent.features.volume_backups import local_volumes
+        from nodeagent.agent.features.volume_backups import blocking
         from nodeagent.machine.volumes.containers import VolumeEngine
 
-        local_volumes.update_blocks(host, VolumeEngine(), self.awaited)
+        blocking.update_blocks(host, VolumeEngine(), self.awaited)
 
 
 STEP = Step("awaited", requires=("engine", "access"), observe=observe, diff=diff, undo=undo)

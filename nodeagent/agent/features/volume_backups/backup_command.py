@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.volume_backups import schedule
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.locations import read_locations
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op

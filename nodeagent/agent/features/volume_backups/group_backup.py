@@ -22,10 +22,7 @@ from nodeagent.machine.volumes.directories import ChangedFile
 from nodeagent.machine.volumes.restic import BackupResult, Restic
 from nodeagent.shared.backups import storage
 from nodeagent.shared.backups.storage import CONSISTENT, DUMP
-from nodeagent.shared.records.volume_records import (
-    Consistency,
-    VolumeBackup,
-)
+from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 
 QUIET_S = 60.0  # volumes without a change for so long are first tried without a copy
 DUMP_TIMEOUT_S = 3600.0

@@ -1,28 +1,16 @@
-"""This node's volumes: which are backed up together, and which are blocked until a restore."""
+"""Selects the volumes that a node backs up, and groups those that must be copied together."""
 
 from __future__ import annotations
 
-import contextlib
-import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
-from nodeagent.agent.features.volume_backups import schedule
-from nodeagent.agent.features.volume_backups.schedule import Blocked, BlockedVolumes
-from nodeagent.core import json_records, paths
-from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine import polling
-from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import Mount
-from nodeagent.machine.volumes import directories
-from nodeagent.machine.volumes.containers import ListedContainer, Volume, VolumeEngine
+from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.shared.backups.backup_volumes import DUMP_LABEL, backed_up_mounts, backup_labels
 from nodeagent.shared.disruption import SharedStorage
-from nodeagent.shared.records.volume_records import AwaitedVolume, VolumeState
-
-# -- Decides which of a node's volumes are backed up, and which have to be copied at one instant.
+from nodeagent.shared.records.volume_records import VolumeState
 
 Labels = Mapping[str, Mapping[str, str]]  # by the service's name
 
@@ -120,131 +108,3 @@ def dump_commands(group: VolumeGroup, labels: Labels) -> dict[str, str]:
     """Return the commands by the ids of the containers that they run in."""
     commands = {each.id: labels.get(each.service, {}).get(DUMP_LABEL) for each in group.writers}
     return {container_id: command for container_id, command in commands.items() if command}
-
-
-# -- Keeps containers from mounting a volume, until it is restored.
-#
-# A constraint cannot ensure that, since `docker stack deploy` removes it. So the volume's empty
-# directory is moved aside, and a link that leads nowhere takes its place. The Engine then fails to
-# start any container with it, and its error has the link's target, `_data.awaits-a-restore`. A
-# volume that has data is blocked only for its exchange.
-
-log = logging.getLogger(__name__)
-
-TARGET_SUFFIX = ".awaits-a-restore"  # of the link's target, which does not exist
-SET_ASIDE_SUFFIX = ".has-moved"  # likewise, where a restore or a move has set the data aside
-EMPTY_SUFFIX = ".empty-before-restore"  # of the directory that was there
-LOCK_TIMEOUT_S = 600.0
-
-
-def update_blocks(host: Host, engine: VolumeEngine, awaited: Sequence[AwaitedVolume]) -> None:
-    """Block these volumes, and release all others; raises HostError."""
-    with exchange_lock(host):
-        handled = dict(schedule.read_blocked(host.files))
-
-        def save() -> None:
-            text = json_records.dump(BlockedVolumes(handled))
-            host.files.write(paths.BLOCKED_VOLUMES, text, 0o600)
-
-        for name in handled.keys() - {volume.source for volume in awaited}:
-            if handled[name].is_pending:
-                blocked = _block(host, engine, AwaitedVolume(name))
-                handled[name] = replace(blocked, is_created=True)
-            _release(host, engine, name, handled.pop(name))
-            save()
-        for volume in awaited:
-            before = handled.get(volume.source, Blocked())
-            place = Path(before.place)
-            if not before.has_link or place.name not in host.files.names(place.parent):
-                is_new = not volume.path and volume.name not in engine.volumes_by_name()
-                if is_new:  # first, so that a kill leaves no volume that nothing removes
-                    before = handled[volume.source] = Blocked(is_pending=True, is_created=True)
-                    save()
-                blocked = _block(host, engine, volume)
-                handled[volume.source] = replace(blocked, is_created=before.is_created)
-                save()
-
-
-def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
-    """A directory that is missing needs nothing: the Engine starts no task without it."""
-    existing = engine.volumes_by_name().get(volume.name)
-    if existing is None and not volume.path:
-        mount = Mount({"VolumeOptions": {"Labels": dict(volume.labels)}})
-        existing = engine.create_volume(volume.name, mount)
-    if existing is not None and (existing.is_device or existing.driver != "local"):
-        return Blocked()
-    place = place_of(existing.path if existing else Path("/", *volume.path))
-    if is_set_aside(place) or users(volume.source, engine.containers()):
-        return Blocked()
-    try:
-        block_if_empty(host, place)
-    except HostError as error:  # the node has to join its Swarm nevertheless
-        log.warning("%s", error)
-    if host.files.exists(place):
-        return Blocked()
-    return Blocked(str(place), is_blocked(place))
-
-
-def _release(host: Host, engine: VolumeEngine, name: str, blocked: Blocked) -> None:
-    """Put the empty directory back, unless the volume has been restored."""
-    if not blocked.has_link:
-        return
-    place = Path(blocked.place)
-    empty = _with_suffix(place, EMPTY_SUFFIX)
-    if is_blocked(place) and not is_set_aside(place):
-        host.files.remove(place)
-    if host.files.exists(place) or is_set_aside(place):
-        host.files.remove_tree(empty)
-    else:
-        host.files.move(empty, place)
-    has_nothing = directories.is_empty(place) and not host.files.names(place.parent)[1:]
-    if blocked.is_created and has_nothing:  # not even a download
-        with contextlib.suppress(HostError):  # the Engine may be off
-            engine.remove_volume(name)
-
-
-# -- what a restore needs, too
-
-
-@contextlib.contextmanager
-def exchange_lock(host: Host) -> Iterator[None]:
-    error = HostError("lock", paths.EXCHANGE_LOCK, "another process is still moving volumes")
-    with polling.file_lock(host, paths.EXCHANGE_LOCK, timeout_s=LOCK_TIMEOUT_S, on_timeout=error):
-        yield
-
-
-def block_if_empty(host: Host, place: Path) -> None:
-    empty = _with_suffix(place, EMPTY_SUFFIX)
-    if directories.is_empty(place) and not directories.is_mount_point(place):
-        host.files.remove_tree(empty)
-        host.files.move(place, empty)
-    if host.files.exists(empty) and not host.files.exists(place):
-        block_volume(host, place)
-
-
-def block_volume(host: Host, place: Path) -> None:
-    """Put the link where a volume's directory has been."""
-    host.files.link(place, Path(f"{place.name}{TARGET_SUFFIX}"))
-
-
-def place_of(path: Path) -> Path:
-    """Return where the directory of a volume or a bind mount is, or is blocked."""
-    resolved = str(directories.resolve(path))
-    return Path(resolved.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX))
-
-
-def is_blocked(place: Path) -> bool:
-    return directories.resolve(place).name.endswith((TARGET_SUFFIX, SET_ASIDE_SUFFIX))
-
-
-def is_set_aside(place: Path) -> bool:
-    return directories.resolve(place).name.endswith(SET_ASIDE_SUFFIX)
-
-
-def beside(place: Path, purpose: str, restore_id: str) -> Path:
-    """Return the directory in which a restore keeps something for the volume in this place."""
-    return _with_suffix(place, f".{purpose}-{restore_id}")
-
-
-def _with_suffix(place: Path, suffix: str) -> Path:
-    return place.with_name(f"{place.name}{suffix}")

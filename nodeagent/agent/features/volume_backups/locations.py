@@ -16,7 +16,7 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps import acting_server
 from nodeagent.agent.steps.acting_server import MembersState
 from nodeagent.core import json_records

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import local_volumes
+from nodeagent.agent.features.volume_backups import blocking, local_volumes
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import format_size, format_time
@@ -79,7 +79,7 @@ class NodeRestore:
     def _find_place(self, volume: WantedVolume) -> Path:
         name, mount = volume.name, Mount(volume.mount)
         if local_volumes.is_bind(name):
-            path = local_volumes.place_of(Path(name))
+            path = blocking.place_of(Path(name))
         elif _VOLUME_NAME.fullmatch(name):
             existing = self.engine.volumes_by_name().get(name)
             if existing and not mount.volume_labels.items() <= existing.labels.items():
@@ -87,7 +87,7 @@ class NodeRestore:
             existing = self.engine.create_volume(name, mount) if existing is None else existing
             if existing.is_device:
                 raise HostError("restore", name, "it is a device", _BY_HAND)
-            path = local_volumes.place_of(existing.path)
+            path = blocking.place_of(existing.path)
         else:
             raise HostError("restore", repr(name), "it is no name of a volume")
         if directories.is_mount_point(path):
@@ -96,14 +96,12 @@ class NodeRestore:
 
     def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:
         """A blocked volume has only those of its labels that all workers may read."""
-        with local_volumes.exchange_lock(self.host):
+        with blocking.exchange_lock(self.host):
             others = set(self.host.files.names(path.parent)) - {path.name}
-            if local_volumes.is_blocked(path) and others == {
-                path.name + local_volumes.EMPTY_SUFFIX
-            }:
+            if blocking.is_blocked(path) and others == {path.name + blocking.EMPTY_SUFFIX}:
                 self.engine.remove_volume(name)
                 self.engine.create_volume(name, mount)
-                local_volumes.block_if_empty(self.host, path)
+                blocking.block_if_empty(self.host, path)
 
     def _download(
         self, name: str, backup: VolumeBackup, restic: Restic, *, is_precopy: bool
@@ -146,7 +144,7 @@ class NodeRestore:
             self._record(state="exchanging", exchanged_at=self.host.clock.now())
         downloads = self.result.downloads
         places = {name: Path(download.place) for name, download in downloads.items()}
-        with local_volumes.exchange_lock(self.host):
+        with blocking.exchange_lock(self.host):
             left = [
                 name for name in places if directories.inode(places[name]) != downloads[name].inode
             ]
@@ -170,11 +168,11 @@ class NodeRestore:
         return download / names[0]
 
     def _set_aside(self, place: Path) -> None:
-        if not local_volumes.is_blocked(place):
+        if not blocking.is_blocked(place):
             host, aside = self.host, self._beside(place, "before-restore")
             host.files.make_private_directory(aside)
             host.files.move(place, aside / place.name)
-            local_volumes.block_volume(host, place)
+            blocking.block_volume(host, place)
 
     def _clean_up(self, place: Path, line: str) -> str:
         """Return the line for the owner."""
@@ -190,7 +188,7 @@ class NodeRestore:
         for name, download in self.result.downloads.items():
             place = Path(download.place)
             self.host.files.remove_tree(self._beside(place, "download"))
-            is_unused = directories.is_empty(place) or local_volumes.is_blocked(place)
+            is_unused = directories.is_empty(place) or blocking.is_blocked(place)
             if download.is_created and is_unused:
                 self.engine.remove_volume(name)
 
@@ -198,7 +196,7 @@ class NodeRestore:
         self._record(downloads={**self.result.downloads, name: download})
 
     def _beside(self, place: Path, purpose: str) -> Path:
-        return local_volumes.beside(place, purpose, self.id)
+        return blocking.beside(place, purpose, self.id)
 
     def _record(self, **values: Any) -> None:
         self.result = replace(self.result, **values)

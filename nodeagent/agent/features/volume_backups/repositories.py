@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.features.cluster_backups import schedule
+from nodeagent.agent.features.cluster_backups import retention
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import schedule as volumes_schedule
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed, HostError, RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S
@@ -147,7 +147,7 @@ def expired_of_cluster(
     """Return the snapshots that a cluster may remove. Those of any other cluster stay."""
     own = [backup for backup in backups if backup.lineage == lineage]
     times = [backup.taken_at for backup in own]
-    kept = schedule.retained_of_periods(times, now) | schedule.of_last_days(times, every_s)
+    kept = retention.retained_of_periods(times, now) | retention.of_last_days(times, every_s)
     return [backup.snapshot_id for position, backup in enumerate(own) if position not in kept]
 
 
@@ -157,7 +157,7 @@ def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float
     What stays of a volume stays of those that a restore needs with it, too.
     """
     all_runs = choice.runs(backups)
-    recent = schedule.of_last_days([run.taken_at for run in all_runs], every_s)
+    recent = retention.of_last_days([run.taken_at for run in all_runs], every_s)
     kept = {backup for position in recent for backup in all_runs[position].backups.values()}
     for name in {backup.volume for backup in backups}:
         companions = _companions(name, backups)
@@ -189,7 +189,7 @@ def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
     kept = []
     for own in kinds.values():
         kept += [
-            own[each] for each in schedule.retained_of_periods([run.taken_at for run in own], now)
+            own[each] for each in retention.retained_of_periods([run.taken_at for run in own], now)
         ]
         for directories, last in {frozenset(run.directories): run for run in own}.items():
             same = [run for run in own if run.directories == directories]

@@ -1,150 +1,54 @@
-"""A server's view of all nodes' volumes, and its part in their restore."""
+"""The servers' part of a volume restore: advances its state, and holds its services meanwhile.
+
+A service is held by an additional constraint, which only the nodes with its data meet. The servers
+add the constraint again if a deployment removes it, and remove it once the tasks are running. A
+restored Swarm starts with these constraints. To cover the moments in which a service lacks the
+constraint, the servers also publish which volumes are awaited, and the nodes prevent containers
+from mounting them (blocking.py).
+
+Before volumes are replaced, the node that has them (the source) sets them aside and backs them up
+(set_aside.py). The target node then swaps in the downloaded snapshots (replace_volumes.py). A move
+is a restore of the source's backup onto another node. If anything fails before the state `done`,
+the source puts its volumes back.
+
+Every server plans the same changes, and applies them by compare-and-set.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
 from pathlib import PurePosixPath
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import (
-    DeleteKeys,
-    SetSwarmNode,
-    UpdateRecord,
-    UpdateService,
-)
-from nodeagent.core import json_records
-from nodeagent.core.errors import HostError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateService
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
-from nodeagent.machine.model import ABSENT, Entries
-from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.backups.backup_names import lineage_id, repository_name
-from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_single
+from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
-from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.backup_records import RestoreRecord
-from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
-    FORMAT,
     AwaitedVolume,
     AwaitedVolumes,
-    Credentials,
-    NodeVolumes,
-    RepositoryMaintenance,
-    RepositoryRecord,
     RestoreResult,
     SaveResult,
     VolumeBackup,
     VolumeReport,
     VolumeRestore,
-    VolumeState,
     WantedVolume,
 )
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations
-from nodeagent.spec.spec import NodeSpec
-
-# -- A server's part of a restore of volumes: takes it through its states, and holds its services.
-#
-# A service is held by one more constraint, which only the nodes meet that have its data. The
-# servers put it back if a deployment removes it, and remove it once the tasks run. A restored Swarm
-# starts with these constraints. For the moments in which a service lacks it, the servers also
-# publish which volumes are awaited, and the nodes keep containers from mounting those
-# (local_volumes.py).
-#
-# Before volumes are replaced, the node that has them (the source) sets them aside and backs them
-# up. A move is a restore of that backup onto another node. If anything fails before `done`, the
-# source puts its volumes back.
-#
-# Every server makes the same changes, by compare-and-set.
 
 MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S
 RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
 _NOT_SET_ASIDE = ("pending", "copied")
-
-
-@frozen_dataclass
-class SwarmLookup(SwarmListing):
-    """What a manager lists, with the look-ups that restores need."""
-
-    @classmethod
-    def read(cls, host: Host) -> SwarmLookup:
-        engine = host.engine
-        return cls(engine.swarm_services(), engine.swarm_service_tasks(), engine.swarm_nodes())
-
-    @property
-    def by_name(self) -> dict[str, SwarmService]:
-        return {service.name: service for service in self.services}
-
-    def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
-        """Return the services that a restore holds. An update would run a job once more."""
-        return [each for each in self.services if each.name in restore.services and not each.is_job]
-
-    def ready_node(self, name: str) -> SwarmNode | None:
-        return next(
-            (each for each in self.nodes if (each.name, each.state) == (name, "ready")), None
-        )
-
-    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
-        """Return its tasks that the Swarm has given a node, and has not given up."""
-        own = [task for task in self.tasks if task.service_id == service.id]
-        return [task for task in own if task.is_wanted and task.node_id]
-
-    def running_tasks(self, service: SwarmService) -> list[SwarmTask]:
-        return [task for task in self.tasks_of(service) if task.is_running]
-
-    def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
-        """Return the ready nodes that have a task of it."""
-        ids = {task.node_id for task in self.tasks_of(service)}
-        return [node for node in self.nodes if node.id in ids and node.state == "ready"]
-
-
-def services_with_data(swarm: SwarmLookup, locations: Locations, node_id: str) -> tuple[str, ...]:
-    """Return the services whose data is on this node: by the record, or else by their tasks.
-
-    Earlier tasks count only for a service that has none on a node now, as when its node is down.
-    Those of a held one may have failed on nodes that lack its data.
-    """
-    names = []
-    for service in swarm.services:
-        if service.is_job or not backed_up_mounts(service):
-            continue
-        if location := locations.location_of_service(service):
-            names += [service.name] if location.swarm_id == node_id else []
-            continue
-        tasks = [task for task in swarm.tasks if task.service_id == service.id and task.node_id]
-        earlier = [task for task in tasks if task.has_run or not is_held(service)]
-        if is_single(service):
-            earlier = sorted(earlier, key=lambda task: task.created_at)[-1:]
-        if any(task.node_id == node_id for task in swarm.tasks_of(service) or earlier):
-            names.append(service.name)
-    return tuple(sorted(names))
-
-
-def with_holds(
-    store: SwarmStore, services: Iterable[SwarmService], restores: Sequence[VolumeRestore]
-) -> SwarmStore:
-    """Return the store that a restored Swarm starts with, so that no task comes before a hold."""
-    for service in services:
-        own = [each for each in restores if service.name in each.services]
-        if own and not (service.is_job or is_held(service)):
-            store = store.with_constraint(service.id, constraint(service.name))
-        for node_id in {id_ for each in own for id_ in each.other_nodes.get(service.name, ())}:
-            store = store.with_node_label(node_id, f"{LABEL_PREFIX}{service.name}", LABEL_VALUE)
-    return store
 
 
 def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Change]:
@@ -156,7 +60,7 @@ def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Cha
     )
 
 
-# -- the restores
+# -- State transitions
 
 
 def _await_lost_volumes(
@@ -377,7 +281,20 @@ def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmLoo
     return has_all_replicas or exchanged_at.keys() <= set(running_on)
 
 
-# -- where services may run
+# -- Holding services
+
+
+def with_holds(
+    store: SwarmStore, services: Iterable[SwarmService], restores: Sequence[VolumeRestore]
+) -> SwarmStore:
+    """Return the store that a restored Swarm starts with, so that no task comes before a hold."""
+    for service in services:
+        own = [each for each in restores if service.name in each.services]
+        if own and not (service.is_job or is_held(service)):
+            store = store.with_constraint(service.id, constraint(service.name))
+        for node_id in {id_ for each in own for id_ in each.other_nodes.get(service.name, ())}:
+            store = store.with_node_label(node_id, f"{LABEL_PREFIX}{service.name}", LABEL_VALUE)
+    return store
 
 
 def _holding(service: SwarmService, restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
@@ -461,7 +378,7 @@ def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) 
     return blocked.isdisjoint(own[-1].names) or abs(now - own[-1].at) > UNBLOCK_TIMEOUT_S
 
 
-# -- what the nodes block
+# -- Awaited volumes
 
 
 def publish_awaited(
@@ -516,182 +433,3 @@ def _awaited(volume: WantedVolume) -> AwaitedVolume:
         if kv_keys.is_name(key) and kv_keys.is_name(str(value))
     }
     return AwaitedVolume(name, labels, parts)
-
-
-# -- Reads what Consul has about all nodes' volumes. Only servers can.
-
-MAX_REPORT_CHARACTERS = 200_000  # root on a worker writes it, and the servers store a copy
-
-
-@frozen_dataclass
-class LiveNode:
-    """A live member of the cluster that has asked for a repository."""
-
-    consul_id: str
-    repository: str
-    report: VolumeReport
-    blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount there
-    is_server: bool = False
-    format: int = FORMAT  # of its release's records
-    free_gib: int | None = None
-
-
-@frozen_dataclass
-class ClusterRecords:
-    """The records as one read has found them."""
-
-    keys: KvKeys
-    entries: Entries
-    nodes: Mapping[str, LiveNode]  # by name
-
-    @classmethod
-    def read(cls, spec: NodeSpec, host: Host) -> ClusterRecords:
-        keys = KvKeys(spec.key_prefix)
-        entries = host.consul.get(keys.prefix)
-        nodes = {}
-        for member in host.consul.members():
-            published = _published(keys, entries, member.name)
-            if member.alive and published and published.consul_id in ("", member.node_id):
-                nodes[member.name] = LiveNode(
-                    member.node_id,
-                    repository_name(member.name, published.secret),
-                    published.report,
-                    published.blocked,
-                    is_server=member.server and keys.server(member.name) in entries,
-                    format=published.format,
-                    free_gib=published.free_gib,
-                )
-        return cls(keys, entries, nodes)
-
-    def value(self, key: str) -> str:
-        return self.entries.get(key, ABSENT).value
-
-    def write(self, key: str, text: str, reason: str) -> Iterator[Change]:
-        """Yield the compare-and-set that gives a key this value, unless it has it."""
-        entry = self.entries.get(key, ABSENT)
-        if entry.value != text:
-            yield UpdateRecord(key, text, entry.index, reason)
-
-    def write_restore(self, restore: VolumeRestore, reason: str) -> Iterator[Change]:
-        return self.write(self.keys.volume_restore(restore.id), json_records.dump(restore), reason)
-
-    @property
-    def credentials(self) -> Mapping[str, str]:
-        stored = json_records.parse(Credentials, self.value(self.keys.volume_credentials))
-        return stored.files if stored else {}
-
-    @property
-    def requested_at(self) -> float:
-        text = self.value(self.keys.volumes_requested)
-        return float(text) if text.isdecimal() else 0.0
-
-    @property
-    def maintenance(self) -> RepositoryMaintenance:
-        """That of the repository with the cluster's own backups."""
-        text = self.value(self.keys.storage_maintenance)
-        return json_records.parse(RepositoryMaintenance, text) or RepositoryMaintenance()
-
-    @property
-    def restored(self) -> RestoreRecord | None:
-        return RestoreRecord.parse(self.value(self.keys.restored))
-
-    @property
-    def restored_at(self) -> float:
-        """When this cluster was restored; 0 if it was created."""
-        return self.restored.at if self.restored else 0.0
-
-    def lineage(self, host: Host) -> str:
-        info = host.engine.info()
-        return lineage_id(info.swarm.cluster_id if info else "", self.restored_at)
-
-    @cached_property
-    def restores(self) -> list[VolumeRestore]:
-        """The oldest first."""
-        found = records_below(self.entries, self.keys.volume_restore(""), VolumeRestore)
-        return sorted(found, key=lambda restore: (restore.at, restore.id))
-
-    @property
-    def unchosen(self) -> list[VolumeRestore]:
-        """Those of a restored cluster for which a server has yet to choose backups."""
-        return [each for each in self.restores if each.is_automatic and each.state == "waiting"]
-
-    @cached_property
-    def repositories(self) -> list[RepositoryRecord]:
-        """All that have volumes. Those of live nodes are as the nodes report them now."""
-        found = records_below(self.entries, self.keys.repository(""), RepositoryRecord)
-        stored = {each.name: each for each in found}
-        for name, node in self.nodes.items():
-            if node.report.volumes:
-                stored[node.repository] = RepositoryRecord(
-                    node.repository, name, node.report.volumes
-                )
-        return [stored[name] for name in sorted(stored)]
-
-    @property
-    def repository_names(self) -> set[str]:
-        """Those of this cluster's machines, also from before it was restored."""
-        names = {repository.name for repository in self.repositories}
-        names |= {restore.repository for restore in self.restores if restore.is_awaited}
-        return (names | {node.repository for node in self.nodes.values()}) - {""}
-
-    def outdated(self, *names: str, needed: int = FORMAT) -> list[str]:
-        """Return the servers, and those of these nodes, whose records have an earlier format."""
-        concerned = {name: n for name, n in self.nodes.items() if n.is_server or name in names}
-        return [name for name, node in concerned.items() if node.format < needed]
-
-    def locations(self, swarm: SwarmListing) -> Locations:
-        return Locations(swarm, self.keys, self.entries)
-
-    def report_of(self, node: str, consul_id: str) -> VolumeReport | None:
-        """Return a machine's report; None if it is down, or another one has its name."""
-        live = self.nodes.get(node)
-        return live.report if live and live.consul_id == consul_id else None
-
-    def repository_of(self, node: str) -> str:
-        """Return the name of a node's repository, also while it is down; "" if it has none."""
-        published = _published(self.keys, self.entries, node)
-        return repository_name(node, published.secret) if published else ""
-
-    def shared_storage(self, node: str) -> SharedStorage:
-        text = self.value(self.keys.shared_storage(node))
-        return json_records.parse(SharedStorage, text) or NOTHING_SHARED
-
-    def is_live(self, repository: str) -> bool:
-        return any(node.repository == repository for node in self.nodes.values())
-
-    def lost_volumes(self) -> Iterator[tuple[RepositoryRecord, VolumeState]]:
-        """Yield the volumes with a backup whose machines are gone, and that no restore replaces.
-
-        A machine that has taken a backup after such a restore has only been away.
-        """
-        replaced_at = {
-            (repository, volume.stored_name): restore.at
-            for restore in self.restores
-            for repository in restore.replaces
-            for volume in restore.volumes
-        }
-        for repository in self.repositories:
-            for volume in () if self.is_live(repository.name) else repository.volumes:
-                is_open = volume.taken_at > replaced_at.get((repository.name, volume.name), 0.0)
-                if volume.is_active and is_open and not volume.is_stray:
-                    yield repository, volume
-
-
-def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:
-    text = entries.get(keys.node_volumes(node), ABSENT).value
-    return json_records.parse(NodeVolumes, text[:MAX_REPORT_CHARACTERS])
-
-
-def read_if_possible(spec: NodeSpec, host: Host) -> ClusterRecords:
-    """Return the records; there are none on a worker, without storage, or without Consul."""
-    if spec.is_server and spec.backups.volumes.repository:
-        with contextlib.suppress(HostError):
-            return ClusterRecords.read(spec, host)
-    return ClusterRecords(KvKeys(spec.key_prefix), {}, {})
-
-
-def backed_up_volumes(records: ClusterRecords) -> list[str]:
-    """Return the names of the volumes that have a backup."""
-    return [
-        each.name for stored in records.repositories for each in stored.volumes if each.taken_at
-    ]

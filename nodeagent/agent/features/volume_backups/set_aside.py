@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import local_volumes
+from nodeagent.agent.features.volume_backups import blocking, local_volumes
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup, Stored, watch_writers
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
@@ -60,7 +60,7 @@ class NodeSave:
                 inodes={name: directories.inode(place) for name, place in places.items()},
             )
         places = {name: Path(place) for name, place in self.result.places.items()}
-        with local_volumes.exchange_lock(self.host):
+        with blocking.exchange_lock(self.host):
             for place in places.values():
                 self._set_aside(place)
         sources = {name: self._aside(place) for name, place in places.items()}
@@ -72,7 +72,7 @@ class NodeSave:
 
     def put_back(self) -> None:
         """Whatever else is in a volume's place by now is kept beside it."""
-        with local_volumes.exchange_lock(self.host):
+        with blocking.exchange_lock(self.host):
             for name, text in self.result.places.items():
                 place, aside = Path(text), self._aside(Path(text))
                 if directories.inode(aside) == self.result.inodes[name]:
@@ -89,7 +89,7 @@ class NodeSave:
         for name in self.granted.names:
             volume = volumes.get(name)
             is_there = volume is not None or local_volumes.is_bind(name)
-            place = local_volumes.place_of(volume.path if volume else Path("/", name))
+            place = blocking.place_of(volume.path if volume else Path("/", name))
             if directories.is_mount_point(place) or (volume and volume.is_device):
                 raise HostError("set aside", name, "it is a device or a mount point")
             if is_there and directories.is_plain(place):
@@ -100,15 +100,15 @@ class NodeSave:
         return places
 
     def _set_aside(self, place: Path) -> None:
-        if not local_volumes.is_set_aside(place):
+        if not blocking.is_set_aside(place):
             aside = self._aside(place)
             self.host.files.make_private_directory(aside.parent)
-            self.host.files.link(aside, Path(place.name + local_volumes.SET_ASIDE_SUFFIX))
+            self.host.files.link(aside, Path(place.name + blocking.SET_ASIDE_SUFFIX))
             directories.exchange(aside, place)
 
     def _aside(self, place: Path) -> Path:
         purpose = "before-move" if self.granted.changes_node else "before-restore"
-        return local_volumes.beside(place, purpose, self.granted.id) / place.name
+        return blocking.beside(place, purpose, self.granted.id) / place.name
 
     def _back_up(self, sources: Mapping[str, Path]) -> dict[str, VolumeBackup]:
         """The repository is opened while the tasks stop."""

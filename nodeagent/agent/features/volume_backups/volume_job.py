@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import local_volumes, repositories, schedule
+from nodeagent.agent.features.volume_backups import blocking, local_volumes, repositories, schedule
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup
 from nodeagent.agent.features.volume_backups.local_volumes import Labels, VolumeGroup
 from nodeagent.agent.features.volume_backups.replace_volumes import DamagedBackup, NodeRestore
@@ -327,7 +327,7 @@ class VolumeJob:
 
 
 def _is_blocked(name: str, volumes: Mapping[str, Volume]) -> bool:
-    return local_volumes.is_blocked(volumes[name].path if name in volumes else Path("/", name))
+    return blocking.is_blocked(volumes[name].path if name in volumes else Path("/", name))
 
 
 def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:

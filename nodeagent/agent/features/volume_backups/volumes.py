@@ -15,7 +15,7 @@ from nodeagent.agent.converge.changes import Change, RemoveFile, WriteSecret
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.volume_backups import restore_coordinator, schedule
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
 from nodeagent.agent.steps.secrets import read_node_secrets
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret

@@ -1,38 +1,56 @@
-"""Prints what `nodeagent recover` has found and would do, and applies that until it is done."""
+"""Recovers a cluster that has permanently lost its quorum, from one surviving server.
+
+`nodeagent recover` prints what it would do, `--yes` does it, and `--rejoin` brings in the other
+survivors afterwards. docs/decisions/0017-recovering-a-lost-quorum.md explains the order.
+
+Consul and the Swarm each have their own Raft log, so both lose their leader. Consul is recovered
+first, because it records which Swarm is the cluster's. Neither can distinguish a destroyed server
+from one that is only cut off. The operator therefore lists the lost servers
+(`RecoveryRequest.gone`), and nothing is changed if the observed state contradicts that list.
+
+The code is built like a step: `observe` (observation.py) reads, `diff` returns a plan, and
+`recover` applies the plan's changes and repeats until the plan is done. All state between two
+rounds is on the disk or in the cluster, so a run that was killed can simply be repeated.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
-from nodeagent.agent.converge.changes import Change, RemoveContainer, StartUnit, StopUnit
+from nodeagent.agent.converge.changes import Change, StartUnit
 from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
-from nodeagent.agent.steps import consul, consul_config, node_spec, voters
-from nodeagent.agent.steps import swarm_mode as steps_swarm_mode
-from nodeagent.agent.steps.acls import forget_now
-from nodeagent.agent.steps.consul_config import CONTAINER
+from nodeagent.agent.operations.recover.observation import (
+    UNKNOWN_SWARM_STATE,
+    RecoveryState,
+    observe,
+    without_port,
+)
+from nodeagent.agent.operations.recover.recovery_changes import (
+    CopyData,
+    ForgetServer,
+    MakeOnlyVoter,
+    MoveDataAway,
+    SetConsulBootstrap,
+    StopEngine,
+    force_new_swarm_cluster,
+    stop_consul,
+)
+from nodeagent.agent.steps import consul, node_spec
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
-from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.consul import responses
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
+from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.shared.records.recovery_records import laptop_command
-from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
 Say = Callable[[str], None]  # shows a line to the operator
@@ -43,6 +61,15 @@ WHICH_SERVER_TO_RECOVER = (
     "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
     "highest index, then the one whose name comes first: compare what each says of itself here."
 )
+
+
+@frozen_dataclass
+class RecoveryRequest:
+    """What the operator asks for."""
+
+    copies_directory: Path  # for this run's copies; see `new_copies_directory`
+    gone: tuple[str, ...] = ()  # names of servers that will never be back
+    rejoin: bool = False  # join the server that has recovered, instead of continuing alone
 
 
 def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> None:
@@ -210,36 +237,7 @@ def _refuse_if_blocked(plan: Plan, state: RecoveryState) -> None:
         raise RefusedError(f"{so_far} is done: {plan.blocked}; {plan.fix}")
 
 
-def new_copies_directory(now: float) -> Path:
-    """Return the directory for the copies of a run that begins at `now`, in s since 1970."""
-    utc = time.gmtime(now)
-    return paths.RECOVERY_COPIES / time.strftime("%Y-%m-%dT%H%M%SZ", utc)
-
-
-# -- Recovers a cluster that has lost its quorum for good, from one surviving server.
-#
-# `nodeagent recover` shows what it would do, `--yes` does it, and `--rejoin` brings in the other
-# survivors afterwards. docs/decisions/0017-recovering-a-lost-quorum.md has the order and the
-# reasons.
-#
-# Consul and the Swarm each have their own Raft, so both lose their leader. Consul is recovered
-# first, because its record says which Swarm is the cluster's. Neither can distinguish servers that
-# are gone from servers that are cut off. So the operator names those that are gone
-# (`RecoveryRequest.gone`), and nothing is done if the observed state contradicts that.
-#
-# The code is built like a step: `observe` reads, `diff` returns a plan, and
-# the first part applies the plan's changes and repeats until it is
-# done. The only state between two rounds is on the disk and in the cluster, so a run that was
-# killed is simply run again.
-
-
-@frozen_dataclass
-class RecoveryRequest:
-    """What the operator asks for."""
-
-    copies_directory: Path  # for this run's copies; see `new_copies_directory`
-    gone: tuple[str, ...] = ()  # names of servers that will never be back
-    rejoin: bool = False  # join the server that has recovered, instead of continuing alone
+# -- Planning
 
 
 def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
@@ -348,12 +346,6 @@ def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
     )
 
 
-def stop_consul(spec: NodeSpec) -> Change:
-    if spec.consul.runtime == "container":  # the step `consul` recreates it, with the same data
-        return RemoveContainer(consul_config.CONTAINER)
-    return StopUnit(paths.CONSUL_UNIT, "recover changes its data")
-
-
 def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
     """Once Consul has a leader, recover the Swarm and remove the servers that are gone."""
     is_under_way = _is_under_way(spec, state, request)
@@ -434,10 +426,6 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
     return change(*force_new_swarm_cluster(state.address))
 
 
-def force_new_swarm_cluster(address: str) -> tuple[Change, ...]:
-    return ForceNewSwarmCluster(address), RestartEngineWithoutGossip(address)
-
-
 def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change, ...]:
     """Copy the Swarm's state from a stopped Engine: a copy from a running one could be torn."""
     copy = CopyData(state.swarm_directory, request.copies_directory / "swarm")
@@ -513,10 +501,6 @@ def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
     return tuple(sorted(servers - state.answering - alive))
 
 
-def without_port(endpoint: str) -> str:
-    return endpoint.partition(":")[0]
-
-
 def _recover_command(gone: tuple[str, ...]) -> str:
     options = [f"--gone {name}" for name in gone]
     return " ".join(["sudo nodeagent recover --yes", *options])
@@ -534,387 +518,3 @@ def _later_changes(
     alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
     changes += _forget_gone_servers(spec, alone, request)
     return changes
-
-
-# -- Observes a cluster that has lost its quorum, from a surviving server.
-#
-# `diff` plans from this state. What needs a leader, in Consul or in the Swarm, can be
-# observed only after that part is recovered, so the later fields of `RecoveryState` are filled in
-# as the recovery proceeds.
-
-T = TypeVar("T")
-
-# The leader counts as lost after this long without one. An election takes about two seconds.
-LEADER_TIMEOUT_S = 10
-# SwarmInfo.state of an Engine that waits for its leader and does not answer.
-UNKNOWN_SWARM_STATE = "unknown"
-
-
-@frozen_dataclass
-class RecoveryState:
-    """What can be observed from this server."""
-
-    address: str
-    # Consul's; None if Consul does not answer here. Then only `database_error` and `copies` are
-    # known.
-    raft: Raft | None
-    leader: str = ""  # Consul's, as `ip:port`
-    former_address: str = ""  # of this server, where raft has it at another one
-    answering: Set[str] = frozenset()  # other servers, in gossip or at their RPC port
-    # Servers alive in gossip and never in this raft: recreated machines, whatever their names.
-    unknown_servers: tuple[str, ...] = ()
-    alive: Set[str] = frozenset()  # all living members of gossip, this server included
-    is_native: bool = True  # else the Swarm is a classic one, which has no raft
-    swarm: SwarmInfo | None = None  # None if the Engine does not answer
-    copies: tuple[str, ...] = ()  # names of what this run has copied or moved away
-    swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
-    database_error: str = ""  # Consul's error, if it exits because of a damaged database
-
-    # With a leader in Consul only
-    in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
-    recorded_servers: Set[str] = frozenset()  # names of servers with a key of their own
-    swarm_id: str = ""  # of the cluster's one Swarm, by the record
-    swarm_nodes: tuple[SwarmNode, ...] = ()
-    managers: Set[str] = frozenset()  # of the Swarm, by name, as Consul's catalogue has them
-
-    @property
-    def other_voters(self) -> tuple[RaftPeer, ...]:
-        """The other servers with a vote in Consul."""
-        if self.raft is None:
-            return ()
-        return tuple(peer for peer in self.raft.peers if peer.address != self.address)
-
-    @property
-    def has_lost_swarm(self) -> bool:
-        return self.is_native and _has_no_leader(self.swarm)
-
-
-def _has_no_leader(swarm: SwarmInfo | None) -> bool:
-    """Whether the Engine is in a Swarm and reaches no leader of it."""
-    if swarm is None:
-        return False
-    if swarm.error:
-        return True
-    return swarm.state in ("pending", "error", UNKNOWN_SWARM_STATE)
-
-
-def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState:
-    """Observe this server and its cluster.
-
-    `copies_directory` is where this run keeps its copies. A missing leader is waited for, for up to
-    `LEADER_TIMEOUT_S`.
-    """
-    address = node_address(spec, host)
-    if host.consul.self() is None:
-        error = wait_for_answer_or_database_error(spec, host)
-        if error or host.consul.self() is None:
-            copies = host.files.names(copies_directory)
-            return RecoveryState(address, raft=None, copies=copies, database_error=error)
-    raft = host.consul.raft()
-    leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
-    state = RecoveryState(address, raft, leader)
-    state = _observe_servers(host, state, raft)
-    swarm_mode = steps_swarm_mode.decide(spec, host)
-    state = replace(
-        state,
-        is_native=not swarm_mode.is_classic,
-        copies=host.files.names(copies_directory),
-        swarm_directory=steps_swarm_mode.data_root(host) / "swarm",
-    )
-    if leader:
-        return _observe_with_leader(spec, host, state)
-    if state.is_native:
-        return replace(state, swarm=observe_swarm(host))
-    return state
-
-
-def wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:
-    """Wait until Consul answers or has exited with a database error; return that error, or ""."""
-
-    def is_undecided(error: str) -> bool:
-        return not error and host.consul.self() is None
-
-    return _poll_while(host, lambda: _database_error(spec, host), is_undecided)
-
-
-def _database_error(spec: NodeSpec, host: Host) -> str:
-    """Return the database error with which Consul exits at each start; "" if there is none.
-
-    A Consul that is running has been restarted since, so its log is ignored.
-    """
-    lines: tuple[str, ...] = ()
-    if spec.consul.runtime != "container":
-        if host.systemd.unit(paths.CONSUL_UNIT).has_failed:
-            lines = host.systemd.last_lines(paths.CONSUL_UNIT, responses.RUN_LOG_LINES)
-    else:
-        container = host.system_engine.container(CONTAINER)
-        if container is not None and container.status != "running":
-            lines = container.last_lines
-    return responses.database_damage(lines)
-
-
-def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
-    """Add the servers' names, who is alive in gossip, and which of the other servers answer."""
-    members = host.consul.members()
-    raft = voters.with_peer_names(raft, members, host.files)
-    own_ids = [member.node_id for member in members if member.address == state.address]
-    own_addresses = [peer.address for peer in raft.peers if peer.id in own_ids]
-    if own_addresses and own_addresses[0] != state.address:
-        state = replace(state, former_address=own_addresses[0])
-    state = replace(state, raft=raft)
-    living = [member for member in members if member.alive]
-    servers = [member for member in living if member.server]
-    other_servers = [server for server in servers if server.address != state.address]
-    unknown: Mapping[str, str] = {}
-    if not state.leader:  # a leader would admit them
-        unknown = _unknown_servers(other_servers, raft)
-
-    answering = {server.name for server in other_servers if server.address not in unknown}
-    for peer in state.other_voters:
-        is_unknown = peer.address in unknown
-        if not is_unknown and host.consul.is_rpc_port_open(peer.address):
-            answering.add(peer.name)
-    unknown_names = sorted(unknown.values())
-    return replace(
-        state,
-        answering=answering,
-        unknown_servers=tuple(unknown_names),
-        alive={member.name for member in living},
-    )
-
-
-def _unknown_servers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:
-    """Return the names, by address, of the servers that have no vote in this server's raft."""
-    voters = {peer.id for peer in raft.peers}
-    if not voters:
-        return {}
-    unknown = [server for server in servers if server.node_id not in voters]
-    return {server.address: server.name for server in unknown}
-
-
-def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> RecoveryState:
-    """Add what only a Consul with a leader can report, and the Swarm's state to compare it with."""
-    if state.is_native:
-        swarm = _poll_while(host, lambda: observe_swarm(host), _has_no_leader)
-        state = replace(state, swarm=swarm)
-    is_manager = state.swarm is not None and state.swarm.is_manager
-    swarm_nodes: tuple[SwarmNode, ...] = ()
-    if is_manager and not state.has_lost_swarm:
-        swarm_nodes = host.engine.swarm_nodes()
-    recorded_servers = _recorded_servers(spec, host)
-    catalogue = host.consul.nodes()
-    swarm_id = recorded_swarm_id(spec, host)
-    managers = host.consul.registrations(MANAGER_SERVICE)
-    return replace(
-        state,
-        in_consul=recorded_servers.union(catalogue),
-        recorded_servers=recorded_servers,
-        swarm_id=swarm_id,
-        swarm_nodes=swarm_nodes,
-        managers=managers.keys(),
-    )
-
-
-def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
-    """Return the names of the servers that have a key of their own in Consul.
-
-    A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
-    keys stay, and show that the recovery is not finished.
-    """
-    keys = kv_keys.KvKeys(spec.key_prefix)
-    key_prefix = keys.server("")
-    entries = host.consul.get(key_prefix)
-    return {key.removeprefix(key_prefix) for key in entries}
-
-
-def recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
-    """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
-    key = swarm_records.SwarmKeys.from_spec(spec).state
-    entries = host.consul.get(key)
-    try:
-        record = swarm_records.SwarmRecord.parse(entries.get(key))
-    except (ValueError, KeyError, TypeError):
-        return ""
-    return record.swarm_id if record else ""
-
-
-def observe_swarm(host: Host) -> SwarmInfo | None:
-    """Return the Engine's Swarm; an Engine that waits for its leader counts as having lost it."""
-    try:
-        info = host.engine.info()
-    except HostError as error:
-        return SwarmInfo(UNKNOWN_SWARM_STATE, error=str(error))
-    return info.swarm if info else None
-
-
-def _poll_while(host: Host, read: Callable[[], T], is_missing: Callable[[T], bool]) -> T:
-    """Repeat `read` while `is_missing`, up to `LEADER_TIMEOUT_S`; return the last result."""
-    for _ in polling.attempts(host.clock, interval_s=1, timeout_s=LEADER_TIMEOUT_S):
-        result = read()
-        if not is_missing(result):
-            break
-    return result
-
-
-# -- The changes that `nodeagent recover` makes on a surviving server.
-#
-# Each one changes the files of a stopped daemon, or makes a running one continue without the
-# servers that are gone. `diff` decides their order. The process can be killed after any
-# of them, so each is safe to repeat.
-
-PEERS_JSON = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
-GOSSIP_TIMEOUT_S = 15  # an Engine opens its gossip port as soon as it has registered in its Swarm
-
-
-@frozen_dataclass
-class StopEngine:
-    """Stop the user's Engine, so that its Swarm's state can be copied or moved away."""
-
-    def __str__(self) -> str:
-        return f"stop {paths.ENGINE_UNIT}, and this machine's containers with it"
-
-    def apply(self, host: Host) -> None:
-        # The socket first, or the next client would start the Engine again.
-        host.systemd.stop(paths.ENGINE_SOCKET_UNIT)
-        # The Engine may take longer than one call waits (50 s), but not longer than two: systemd
-        # kills it after 90 s.
-        with contextlib.suppress(HostError):
-            host.systemd.stop(paths.ENGINE_UNIT)
-        host.systemd.stop(paths.ENGINE_UNIT)
-
-
-@frozen_dataclass
-class CopyData:
-    """Copy a stopped daemon's data to a directory where nothing changes it.
-
-    Only root can read the copy, because it holds the cluster's secrets.
-    """
-
-    path: Path
-    to: Path
-
-    def __str__(self) -> str:
-        return f"copy {self.path} to {self.to}"
-
-    def apply(self, host: Host) -> None:
-        host.files.make_private_directory(paths.RECOVERY_COPIES)
-        host.files.make_private_directory(self.to.parent)
-        host.files.copy_tree(self.path, self.to)
-
-
-@frozen_dataclass
-class MoveDataAway:
-    """Move a stopped daemon's data away, by copying and then removing it."""
-
-    path: Path
-    to: Path
-
-    def __str__(self) -> str:
-        return f"copy {self.path} to {self.to} and remove it"
-
-    def apply(self, host: Host) -> None:
-        # Not renamed: the two may be on different file systems.
-        CopyData(self.path, self.to).apply(host)
-        host.files.remove_tree(self.path)
-
-
-@frozen_dataclass
-class SetConsulBootstrap:
-    """Set `bootstrap_expect`, which the step `consul` keeps as it finds it.
-
-    With None, this Consul joins a cluster and never starts one. Otherwise several survivors that
-    rejoin at once could elect a leader among themselves, and start a new, empty cluster.
-    """
-
-    servers: int | None
-
-    def __str__(self) -> str:
-        if self.servers is None:
-            return "have Consul here join a cluster and never start one"
-        return f"have Consul start a new cluster once {self.servers} servers have met"
-
-    def apply(self, host: Host) -> None:
-        config = json_text.parse(host.files.read(paths.CONSUL_CONFIG) or "{}")
-        if config.pop("bootstrap_expect", None) == self.servers:
-            return
-        if self.servers is not None:
-            config["bootstrap_expect"] = self.servers
-        host.files.write(paths.CONSUL_CONFIG, json.dumps(config, indent=2) + "\n", 0o600)
-
-
-@frozen_dataclass
-class MakeOnlyVoter:
-    """Make this server the only one with a vote in Consul, from Consul's next start on.
-
-    https://developer.hashicorp.com/consul/docs/troubleshoot/recover-from-server-failures
-    """
-
-    peer: RaftPeer
-
-    def __str__(self) -> str:
-        return f"write {PEERS_JSON}: {self.peer.name} alone"
-
-    def apply(self, host: Host) -> None:
-        entry = {
-            "id": self.peer.id,
-            "address": f"{self.peer.address}:{port_numbers.CONSUL_RPC_PORT}",
-            "non_voter": False,
-        }
-        text = json.dumps([entry]) + "\n"
-        host.files.write(PEERS_JSON, text, 0o600)
-
-
-@frozen_dataclass
-class ForceNewSwarmCluster:
-    """Make this manager the only one of its Swarm: `docker swarm init --force-new-cluster`."""
-
-    address: str  # where the other nodes reach it
-
-    def __str__(self) -> str:
-        return "make this node the Swarm's only manager; services, networks and secrets stay"
-
-    def apply(self, host: Host) -> None:
-        host.engine.swarm_force_new_cluster(self.address)
-
-
-@frozen_dataclass
-class RestartEngineWithoutGossip:
-    """Restart the Engine if `ForceNewSwarmCluster` has left it without overlay networks.
-
-    That call stops the node and starts it again. If libnetwork handles the stop only after the
-    start, it takes the Swarm for inactive until the Engine restarts (moby libnetwork/agent.go,
-    `agentClose`). No task with a network then starts here, and the gossip port stays closed.
-    """
-
-    address: str
-
-    def __str__(self) -> str:
-        return f"restart {paths.ENGINE_UNIT} if its overlay networks do not start"
-
-    def apply(self, host: Host) -> None:
-        for _ in polling.attempts(host.clock, interval_s=0.5, timeout_s=GOSSIP_TIMEOUT_S):
-            if host.network.can_connect(f"{self.address}:{port_numbers.ENGINE_GOSSIP_PORT}"):
-                return
-        host.systemd.restart(paths.ENGINE_UNIT)
-
-
-@frozen_dataclass
-class ForgetServer:
-    """Take a server that is gone out of Consul: its tokens, its membership, its entries."""
-
-    name: str
-    spec: NodeSpec
-
-    def __str__(self) -> str:
-        return f"take {self.name} and its tokens out of Consul"
-
-    def apply(self, host: Host) -> None:
-        if self.spec.is_secured:
-            with contextlib.suppress(UsageError):  # it has no tokens
-                forget_now(self.spec, host, self.name, lambda _line: None)
-        members = {member.name for member in host.consul.members()}
-        if self.name in members:
-            host.consul.force_leave(self.name)
-        # This comes last, because `recover` treats a server that is still in the catalogue as
-        # unfinished work.
-        host.consul.deregister_node(self.name)

@@ -1,23 +1,23 @@
-"""Carries out one `nodeagent restore` on a server.
+"""Runs `nodeagent restore` on a server of a running cluster.
 
-It finds what the request means, has restore_volumes.py choose the backups, says what it is going to
-do, and records that for the servers. They and the nodes do the rest, also if this is interrupted.
+It resolves the request to services and volumes, lets volume_plan.py choose the snapshots and nodes,
+prints the plan, and records the restore in Consul. The agents do the rest
+(`volume_backups/restore_coordinator.py`), even if this command is interrupted.
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import copy
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import cached_property
 
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
-from nodeagent.agent.features.volume_backups import repositories, restore_coordinator, schedule
-from nodeagent.agent.features.volume_backups.restore_coordinator import ClusterRecords, SwarmLookup
-from nodeagent.agent.operations.restore import volume_plan
+from nodeagent.agent.features.volume_backups import cluster_records, repositories, schedule
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.operations.restore import pins, volume_plan, waiting
+from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
     RestoreSubject,
@@ -30,25 +30,23 @@ from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
-from nodeagent.machine.model import JsonObject, Op
+from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds, storage
 from nodeagent.shared.backups.backup_volumes import backed_up_mounts
 from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice
-from nodeagent.shared.backups.contents import Backup, index_by_name
+from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import Storage, StoredBackups
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
 from nodeagent.shared.reports import backup_list, restore_list
-from nodeagent.shared.reports.backup_list import format_minute
 from nodeagent.spec.spec import NodeSpec
 
 
 def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBackups:
     """Return what the storage has, or what it has of the request's subject. It needs no quorum."""
-    records = restore_coordinator.read_if_possible(spec, host)
+    records = cluster_records.read_if_possible(spec, host)
     grant = schedule.read_grant(host.files)
     credentials = Credentials(records.credentials or (grant.credentials if grant else {}))
     opened = repositories.open_storage(spec, host, credentials)
@@ -119,11 +117,11 @@ class RestoreOperation:
         self._check_replicas(restores, swarm)
         moves = list(filter(planner.leaves_node, restores))
         for move in filter(lambda each: each.changes_node, moves):  # its services still run
-            volume_plan.check_admitted(move, swarm)
+            pins.check_admitted(move, swarm)
         self._say_plan(subject, missing, choices)
         restores = [self._with_source_if_possible(planner, each) for each in restores]
         for move in moves:
-            for line in volume_plan.stack_file_lines(move, swarm):
+            for line in pins.stack_file_lines(move, swarm):
                 self.say(line)
         if self.request.is_plan:
             return
@@ -131,7 +129,7 @@ class RestoreOperation:
         self._record([*restores, *superseded], records)
         self._create_services(subject, missing, {name for r in restores for name in r.services})
         for move in moves:
-            volume_plan.pin_services(self.host, move)
+            pins.pin_services(self.host, move)
         self._finish(planner, restores, missing)
 
     def _with_source_if_possible(
@@ -152,15 +150,15 @@ class RestoreOperation:
     def _finish(
         self, planner: VolumePlanner, restores: Sequence[VolumeRestore], created: Sequence[str]
     ) -> None:
-        finished = volume_plan.until_finished(self.spec, self.host, restores, self.say)
+        finished = waiting.until_finished(self.spec, self.host, restores, self.say)
         records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
         planner = replace(planner, records=records, swarm=swarm)
         for each in finished:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
                 self.say(f"  {shlex.join(volume_plan.undo_command(each, planner))}")
-        volume_plan.raise_failures(finished, self.request)
-        volume_plan.until_up(self.host, finished, created, self.request.directory, self.say)
+        waiting.raise_failures(finished, self.request)
+        waiting.until_up(self.host, finished, created, self.request.directory, self.say)
 
     # -- what is meant
 
@@ -442,125 +440,10 @@ class RestoreOperation:
         ]
         self._record([given_up, *ended], records)
         self._create_services(subject, missing, set())
-        volume_plan.until_released(self.host, names)
+        waiting.until_released(self.host, names)
         self.say(f"Nothing holds {starting} any more.")
-        volume_plan.until_up(self.host, (), names, self.request.directory, self.say)
+        waiting.until_up(self.host, (), names, self.request.directory, self.say)
 
 
 def _time_of(name: str) -> float:
     return backup_names.taken_at(name) or 0.0
-
-
-# -- Restores one service, secret, config or network from a backup into a running Swarm.
-#
-# Objects that exist are left as they are. With a service, the objects that it uses are restored,
-# too, if the Swarm lacks them.
-
-_NETWORK_KEYS = (
-    "Name",
-    "Driver",
-    "EnableIPv6",
-    "Internal",
-    "Attachable",
-    "Ingress",
-    "Labels",
-    "Scope",
-)
-# The Swarm assigns the VXLAN id, and another network may have it by now.
-_VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-
-
-def create_from_backup(
-    kind: str,
-    name: str,
-    backup: Backup,
-    tools: BackupTools,
-    report: Callable[[str], None],
-    *,
-    new_name: str = "",
-    is_held: bool = False,
-) -> None:
-    """Create an object that the backup has; `report` gets a line for each that is created.
-
-    A service that `is_held` starts no task until its volumes are restored. Raises HostError.
-    """
-    assert backup.store is not None  # a backup without one has no objects
-    restorer = _ObjectRestorer(backup, backup.store, tools.swarm_contents(), tools, report, is_held)
-    restorer.ensure_object(kind, name, new_name)
-
-
-@dataclass
-class _ObjectRestorer:
-    """Creates objects of a backup, and first those that they depend on."""
-
-    backup: Backup
-    store: SwarmStore
-    present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
-    tools: BackupTools
-    report: Callable[[str], None]
-    is_held: bool
-
-    def ensure_object(self, kind: str, name: str, new_name: str = "") -> str:
-        """Return the id that an object has in the Swarm, after creating it if it is missing."""
-        existing = index_by_name(self.present, kind).get(new_name or name)
-        if existing is not None:
-            return _object_id(existing)
-        saved = self.backup.objects_by_name(kind)[name]
-        registry_auth = ""
-        if kind == "network":
-            definition = self._network_definition(saved)
-        elif kind == "service":
-            definition = self._service_definition(saved["Spec"])
-            registry_auth = self.store.registry_auth(_object_id(saved))
-        else:
-            data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
-            definition = {**saved["Spec"], "Data": data}
-        name = new_name or name
-        id_ = self.tools.swarm_create(kind, {**definition, "Name": name}, registry_auth)
-        self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
-        self.report(
-            f"{kind} {name} is back, as it was on {format_minute(self.backup.manifest.taken_at)}"
-        )
-        return id_
-
-    def _network_definition(self, saved: JsonObject) -> JsonObject:
-        """Return the request that creates a network, without what the Swarm had assigned to it."""
-        definition = {key: saved[key] for key in _NETWORK_KEYS if key in saved}
-        options = saved.get("Options") or {}
-        definition["Options"] = {key: options[key] for key in options if key != _VXLAN_ID_OPTION}
-        if self.store.has_own_subnet(_object_id(saved)):
-            definition["IPAM"] = saved["IPAM"]
-        if (saved.get("ConfigFrom") or {}).get("Network"):
-            definition["ConfigFrom"] = saved["ConfigFrom"]
-        return definition
-
-    def _service_definition(self, saved: JsonObject) -> JsonObject:
-        """Return a service's spec with the present ids of its secrets, configs and networks.
-
-        Those that are missing are created.
-        """
-        service = SwarmService.with_spec(saved)
-        hold = holds.constraint(service.name)
-        constraints = [each for each in service.template.constraints if each != hold]
-        definition = copy.deepcopy(with_constraints(service, constraints + [hold] * self.is_held))
-        task = definition["TaskTemplate"]
-        container = task.get("ContainerSpec") or {}
-        for secret in container.get("Secrets") or ():
-            secret["SecretID"] = self.ensure_object("secret", secret["SecretName"])
-        for config in container.get("Configs") or ():
-            config["ConfigID"] = self.ensure_object("config", config["ConfigName"])
-        names = {
-            _object_id(network): name
-            for name, network in self.backup.objects_by_name("network").items()
-        }
-        # Old clients put networks outside the task template, where Engine 29 ignores them.
-        deprecated = definition.pop("Networks", None)
-        task["Networks"] = task.get("Networks") or deprecated or []
-        for attachment in task["Networks"]:
-            if attachment["Target"] in names:  # `host` and `bridge` are unlisted and permanent
-                attachment["Target"] = self.ensure_object("network", names[attachment["Target"]])
-        return definition
-
-
-def _object_id(listed: JsonObject) -> str:
-    return str(listed.get("ID") or listed["Id"])

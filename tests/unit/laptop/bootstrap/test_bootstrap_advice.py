@@ -17,7 +17,7 @@ import yaml
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.machines import machine_list
 from nodeagent.machine.backup.tools import LocalBackupTools
-from nodeagent.shared.backups.choice import open_local_file
+from nodeagent.shared.backups.restore_source import open_local_file
 from tests.unit.fakes import PKI
 from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, a_machine, rig, spec_of
 

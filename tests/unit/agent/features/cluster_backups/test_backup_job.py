@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.cluster_backups import backup_job
+from nodeagent.agent.features.cluster_backups import backup_job, listing
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
 from nodeagent.agent.features.cluster_backups.schedule import BackupTimer
 from nodeagent.core.errors import HostError
@@ -63,15 +63,13 @@ def test_only_servers_learn_why_a_backup_has_failed(
     commands = {key: f"echo {OUTPUT}; exit 3" for key in ("before", "send") if key in failing}
     job_of(server, **commands).run_due_tasks()
 
-    on_worker = backup_job.read_stored_backups(job_of(machines["worker21"])).failures
+    on_worker = listing.read_stored_backups(job_of(machines["worker21"])).failures
     assert list(on_worker) == [failing]
     for text in (for_workers(server), caplog.text, on_worker[failing]):
         assert "S3cr3tpw" not in text
         assert "hunter2" not in text
     assert (
-        backup_job.read_stored_backups(job_of(machines["server12"]))
-        .failures[failing]
-        .endswith(SHOWN)
+        listing.read_stored_backups(job_of(machines["server12"])).failures[failing].endswith(SHOWN)
     )
 
 
@@ -89,7 +87,7 @@ def test_the_text_of_an_older_release_is_taken_from_the_workers() -> None:
     server.host.consul.transact(Op("set", key, json.dumps({"failures": failures})))
     BackupTimer(server.host).after_round(server.spec, Cycle(()))
     assert "hunter2" not in for_workers(server)
-    assert backup_job.read_stored_backups(job_of(server)).failures == {"backups.send": SHOWN}
+    assert listing.read_stored_backups(job_of(server)).failures == {"backups.send": SHOWN}
     # To an older release, the whole index is invalid without this key.
     stored = json.loads(server.host.consul.get(key)[key].value)
     assert isinstance(stored["failures"]["backups.send"]["words"], str)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.cluster_backups import backup_job
+from nodeagent.agent.features.cluster_backups import listing
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
 from nodeagent.agent.features.cluster_backups.schedule import BackupTimer
 from nodeagent.core import json_records, paths
@@ -33,7 +33,7 @@ def with_database() -> dict[str, Machine]:
 
 
 def list_on(machine: Machine) -> BackupListing:
-    return backup_job.read_stored_backups(BackupJob(machine.spec, machine.host, Mock()))
+    return listing.read_stored_backups(BackupJob(machine.spec, machine.host, Mock()))
 
 
 def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.cluster_backups import cluster_restore
+from nodeagent.agent.features.cluster_backups import replacements
 from nodeagent.machine.model import Entry, Member, Token
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -37,9 +37,7 @@ def new(name: str) -> Member:
     ],
 )
 def test_old_nodes_are_matched_with_their_replacements(lost: str, come: str, expected: str) -> None:
-    pairs = cluster_restore.match_replacements(
-        [*map(former, lost.split())], [*map(new, come.split())]
-    )
+    pairs = replacements.match_replacements([*map(former, lost.split())], [*map(new, come.split())])
     assert (
         " ".join(
             f"{old.name}>{replacement.name if replacement else '-'}" for old, replacement in pairs
@@ -57,7 +55,7 @@ def assign_replacements(
     tokens = {each: Token(each, policies=(), description=each) for each in descriptions}
     return [
         str(change)
-        for change in cluster_restore.assign_replacements(
+        for change in replacements.assign_replacements(
             SPEC, entries, members, tokens, restored, now
         )
     ]
@@ -81,7 +79,7 @@ def test_a_replacement_of_the_same_name_gets_that_name_free() -> None:
 
 
 def test_after_a_day_a_new_machine_inherits_nothing() -> None:
-    late = cluster_restore.MAX_UNASSIGNED_S + 1
+    late = replacements.MAX_UNASSIGNED_S + 1
     assert assign_replacements([new("x1"), new("x2")], now=late) == [
         "record which nodes are still missing: none"
     ]

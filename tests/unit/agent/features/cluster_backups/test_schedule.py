@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.cluster_backups import backup_job, schedule
+from nodeagent.agent.features.cluster_backups import listing, retention, schedule
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
 from nodeagent.agent.features.cluster_backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
@@ -44,7 +44,7 @@ def after_a_year(max_bytes: int) -> list[str]:
     """Return the times of what is left of hourly backups of one byte each."""
     here: set[str] = set()
     for hours_ago in [*range(400 * 24, 48, -12), *range(48, -1, -1)]:
-        here = schedule.retained(dict.fromkeys([*here, name(hours_ago)], 1), max_bytes)
+        here = retention.retained(dict.fromkeys([*here, name(hours_ago)], 1), max_bytes)
     return [each[9:16] for each in sorted(here, reverse=True)]
 
 
@@ -78,7 +78,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
         starts(server, BackupIndex(stored, now), 1, size=size, every="never")
         job = BackupJob(replace(server.spec, backups=Backups(size=size)), server.host, tools)
         job.replicate()
-        warning = backup_job.read_stored_backups(job).message.partition("; ")[2]
+        warning = listing.read_stored_backups(job).message.partition("; ")[2]
         return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
 
     if not is_upgraded_too:

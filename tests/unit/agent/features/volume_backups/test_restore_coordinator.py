@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.volume_backups import restore_coordinator
-from nodeagent.agent.features.volume_backups.restore_coordinator import (
+from nodeagent.agent.features.volume_backups.cluster_records import (
     ClusterRecords,
     LiveNode,
     SwarmLookup,

@@ -18,12 +18,14 @@ from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.operations.recover.recover import (
     TIMEOUT_S,
     WHICH_SERVER_TO_RECOVER,
-    MakeOnlyVoter,
-    MoveDataAway,
     RecoveryRequest,
-    StopEngine,
     recover,
     show_plan,
+)
+from nodeagent.agent.operations.recover.recovery_changes import (
+    MakeOnlyVoter,
+    MoveDataAway,
+    StopEngine,
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls

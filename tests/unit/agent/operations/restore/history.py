@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nodeagent.agent.features.volume_backups import repositories
-from nodeagent.agent.features.volume_backups.restore_coordinator import (
+from nodeagent.agent.features.volume_backups.cluster_records import (
     ClusterRecords,
     LiveNode,
     SwarmLookup,

@@ -20,7 +20,7 @@ from unittest.mock import Mock
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.features.volume_backups import (
     awaited,
-    local_volumes,
+    blocking,
     locations,
     repositories,
     volumes,
@@ -307,7 +307,7 @@ class MovingCluster:
         with contextlib.suppress(Killed):
             blocks = awaited.observe(spec, host)
             if awaited.diff(spec, blocks).changes:
-                local_volumes.update_blocks(host, engine, blocks.awaited)
+                blocking.update_blocks(host, engine, blocks.awaited)
         clock = Mock(wraps=host.clock, wait=Mock(side_effect=Waits))
         with contextlib.suppress(Killed, Waits):
             VolumeJob(spec, replace(host, clock=clock), engine).run_due_tasks()

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent import cli
-from nodeagent.agent.operations.restore.restore import create_from_backup
+from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.machine.backup.tools import BackupTools
 from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.operations.restore import volume_plan
+from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import Exit, NodeagentError
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database, service
 
@@ -49,9 +49,9 @@ def test_the_last_line_for_a_database_that(case: str, is_whole: bool) -> None:
     spec, host = cluster.start()
     try:
         if is_whole:
-            volume_plan.until_cluster_is_restored(spec, host, "my demo", said.append)
+            waiting.until_cluster_is_restored(spec, host, "my demo", said.append)
         else:
-            volume_plan.until_up(host, [cluster.restore], (), "my demo", said.append)
+            waiting.until_up(host, [cluster.restore], (), "my demo", said.append)
     except NodeagentError as error:
         said, exit_code = str(error).splitlines(), error.exit_code
     expected = endings[not is_whole]

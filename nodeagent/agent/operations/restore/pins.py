@@ -1,0 +1,76 @@
+"""Pins services to their volumes when a restore or a move takes the volumes to another node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from nodeagent.agent.features.volume_backups.cluster_records import SwarmLookup
+from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
+from nodeagent.agent.operations.restore.waiting import POLL_S
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.machine import polling
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import parse_constraints
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+
+_KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
+
+
+def check_admitted(restore: VolumeRestore, swarm: SwarmLookup) -> None:
+    """Raise RefusedError unless its services can run on the new node once they are pinned."""
+    node, commands = swarm.ready_node(restore.node), []
+    for service in swarm.services_of(restore):
+        pinned = SwarmService.with_spec(_pinned(service, restore))
+        commands += holds.commands_to_admit(pinned, node) if node else []
+    if commands:
+        names = ", ".join(restore.services)
+        heading = f"nothing was changed, because {names} cannot run on {restore.node}."
+        lines = [f"{heading} To allow that, run this on a server first:"]
+        raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
+
+
+def _naming_a_node(service: SwarmService) -> list[str]:
+    constraints = parse_constraints(service.template)
+    return [each.text for each in constraints if each.key in _KEYS_OF_ONE_NODE and each.wants_equal]
+
+
+def _pin_of(service: SwarmService, restore: VolumeRestore) -> str:
+    own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
+    pins = list(map(location_constraint, own))
+    present = [each.replace(" ", "") for each in service.template.constraints]
+    return next((pin for pin in pins if pin in present), "".join(pins[:1]))
+
+
+def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
+    """Return its spec with the constraint of its volume, in place of one that names the node."""
+    pin, replaced = _pin_of(service, restore), _naming_a_node(service)
+    constraints = [each for each in service.template.constraints if each not in replaced]
+    if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
+        return service.spec
+    return with_constraints(service, list(dict.fromkeys([*constraints, pin])))
+
+
+def pin_services(host: Host, restore: VolumeRestore) -> None:
+    """A task on the live copy meets the new constraint, and keeps running. Raises HostError."""
+    for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
+        swarm = SwarmLookup.read(host)
+        specs = [(each, _pinned(each, restore)) for each in swarm.services_of(restore)]
+        left = [(service, spec) for service, spec in specs if spec != service.spec]
+        if not left:
+            return
+        for service, spec in left:
+            if refusal := host.engine.swarm_update_service(service, spec):
+                raise HostError("add a constraint to", service.name, refusal)
+    raise HostError("add a constraint to", left[0][0].name, "something else keeps updating it")
+
+
+def stack_file_lines(restore: VolumeRestore, swarm: SwarmLookup) -> Iterator[str]:
+    """Yield what the next deployment needs, in order to find the volumes."""
+    for service in backup_volumes.users(swarm.by_name, restore.names):
+        if _pinned(service, restore) != service.spec:
+            replaced, pin = _naming_a_node(service), _pin_of(service, restore)
+            advice = holds.stack_file_advice(service.name, replaced, pin)
+            yield f"{advice[0].upper()}{advice[1:]}"

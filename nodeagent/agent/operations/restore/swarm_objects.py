@@ -1,0 +1,129 @@
+"""Restores one service, secret, config or network from a cluster backup into a running Swarm.
+
+Existing objects are left unchanged. A service is restored together with the objects that it uses,
+if the Swarm lacks them.
+"""
+
+from __future__ import annotations
+
+import base64
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.contents import Backup, index_by_name
+from nodeagent.shared.reports.backup_list import format_minute
+
+_NETWORK_KEYS = (
+    "Name",
+    "Driver",
+    "EnableIPv6",
+    "Internal",
+    "Attachable",
+    "Ingress",
+    "Labels",
+    "Scope",
+)
+# The Swarm assigns the VXLAN id, and another network may have it by now.
+_VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+
+
+def create_from_backup(
+    kind: str,
+    name: str,
+    backup: Backup,
+    tools: BackupTools,
+    report: Callable[[str], None],
+    *,
+    new_name: str = "",
+    is_held: bool = False,
+) -> None:
+    """Create an object that the backup has; `report` gets a line for each that is created.
+
+    A service that `is_held` starts no task until its volumes are restored. Raises HostError.
+    """
+    assert backup.store is not None  # a backup without one has no objects
+    restorer = _ObjectRestorer(backup, backup.store, tools.swarm_contents(), tools, report, is_held)
+    restorer.ensure_object(kind, name, new_name)
+
+
+@dataclass
+class _ObjectRestorer:
+    """Creates objects of a backup, and first those that they depend on."""
+
+    backup: Backup
+    store: SwarmStore
+    present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
+    tools: BackupTools
+    report: Callable[[str], None]
+    is_held: bool
+
+    def ensure_object(self, kind: str, name: str, new_name: str = "") -> str:
+        """Return the id that an object has in the Swarm, after creating it if it is missing."""
+        existing = index_by_name(self.present, kind).get(new_name or name)
+        if existing is not None:
+            return _object_id(existing)
+        saved = self.backup.objects_by_name(kind)[name]
+        registry_auth = ""
+        if kind == "network":
+            definition = self._network_definition(saved)
+        elif kind == "service":
+            definition = self._service_definition(saved["Spec"])
+            registry_auth = self.store.registry_auth(_object_id(saved))
+        else:
+            data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
+            definition = {**saved["Spec"], "Data": data}
+        name = new_name or name
+        id_ = self.tools.swarm_create(kind, {**definition, "Name": name}, registry_auth)
+        self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
+        self.report(
+            f"{kind} {name} is back, as it was on {format_minute(self.backup.manifest.taken_at)}"
+        )
+        return id_
+
+    def _network_definition(self, saved: JsonObject) -> JsonObject:
+        """Return the request that creates a network, without what the Swarm had assigned to it."""
+        definition = {key: saved[key] for key in _NETWORK_KEYS if key in saved}
+        options = saved.get("Options") or {}
+        definition["Options"] = {key: options[key] for key in options if key != _VXLAN_ID_OPTION}
+        if self.store.has_own_subnet(_object_id(saved)):
+            definition["IPAM"] = saved["IPAM"]
+        if (saved.get("ConfigFrom") or {}).get("Network"):
+            definition["ConfigFrom"] = saved["ConfigFrom"]
+        return definition
+
+    def _service_definition(self, saved: JsonObject) -> JsonObject:
+        """Return a service's spec with the present ids of its secrets, configs and networks.
+
+        Those that are missing are created.
+        """
+        service = SwarmService.with_spec(saved)
+        hold = holds.constraint(service.name)
+        constraints = [each for each in service.template.constraints if each != hold]
+        definition = copy.deepcopy(with_constraints(service, constraints + [hold] * self.is_held))
+        task = definition["TaskTemplate"]
+        container = task.get("ContainerSpec") or {}
+        for secret in container.get("Secrets") or ():
+            secret["SecretID"] = self.ensure_object("secret", secret["SecretName"])
+        for config in container.get("Configs") or ():
+            config["ConfigID"] = self.ensure_object("config", config["ConfigName"])
+        names = {
+            _object_id(network): name
+            for name, network in self.backup.objects_by_name("network").items()
+        }
+        # Old clients put networks outside the task template, where Engine 29 ignores them.
+        deprecated = definition.pop("Networks", None)
+        task["Networks"] = task.get("Networks") or deprecated or []
+        for attachment in task["Networks"]:
+            if attachment["Target"] in names:  # `host` and `bridge` are unlisted and permanent
+                attachment["Target"] = self.ensure_object("network", names[attachment["Target"]])
+        return definition
+
+
+def _object_id(listed: JsonObject) -> str:
+    return str(listed.get("ID") or listed["Id"])

@@ -1,0 +1,235 @@
+"""Waits for volume restores and moves, prints their progress, and reports how they ended.
+
+A restore succeeds only if every requested volume has its data and the services are up. Otherwise
+the error ends with the commands that complete the restore.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+
+from nodeagent.agent.features.cluster_backups import replacements
+from nodeagent.agent.features.volume_backups.backup_command import poll
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.restore_coordinator import (
+    UNBLOCK_TIMEOUT_S,
+    save_result,
+)
+from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.quantities import MINUTE_S, format_duration
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Host
+from nodeagent.shared import service_state
+from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.records.volume_records import VolumeRestore
+from nodeagent.shared.service_state import ServiceState
+from nodeagent.spec.spec import NodeSpec
+
+POLL_S = 1.0
+PROGRESS_INTERVAL_S = 30.0
+RETRY_TIMEOUT_S = 45.0  # for a node to get new credentials, and to try them
+START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
+CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
+Say = Callable[[str], None]
+_ACTIVITIES = {
+    "waiting": "choosing backups for",
+    "saving": "backing up",
+    "returning": "putting back",
+}
+
+
+class RestoreFailed(RefusedError):
+    """Another attempt may succeed."""
+
+    exit_code = Exit.WAITING
+
+
+class ServicesNotUp(RefusedError):
+    """The volumes are in place, but their services do not come up."""
+
+    def __init__(self, left: Sequence[ServiceState], directory: str) -> None:
+        self.reasons = list(map(str, left))
+        lines = ["the volumes are in place, but these services are not up:"]
+        lines += [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
+        lines += [f"  {shlex.join(['nodeagent', 'diagnose', directory, s.name])}" for s in left]
+        super().__init__("\n".join(lines))
+
+
+def until_finished(
+    spec: NodeSpec, host: Host, restores: Sequence[VolumeRestore], say: Say
+) -> list[VolumeRestore]:
+    """Return these restores once they have succeeded or failed; raises HostError."""
+    ids = {restore.id for restore in restores}
+    said_at: dict[str, float] = {}
+    returned_s: dict[str, float] = {}
+    for waited_s, records in poll(spec, host):
+        restores = [each for each in records.restores if each.id in ids]
+        _report_progress(restores, waited_s, said_at, say)
+        running = []
+        for each in restores:
+            if save_result(each, records).state == "returned":  # its services may never start
+                returned_s.setdefault(each.id, waited_s)
+            if each.is_running and waited_s - returned_s.get(each.id, waited_s) < CRASH_PATIENCE_S:
+                running.append(each)
+        if not running:
+            break
+        for restore in running:
+            node = restore.source if restore.state == "returning" else restore.node
+            if node not in records.nodes and (node == restore.source or not restore.is_move):
+                raise HostError("wait for", node, "it is down, and goes on when it is back")
+    _say_results(restores, say)
+    if len(restores) < len(ids):
+        raise HostError("follow", "the restore", "Consul has lost its record", "run this again")
+    return list(restores)
+
+
+def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -> None:
+    if failed := [each for each in restores if each.error]:
+        first = max(failed, key=lambda each: each.is_damaged)
+        selection = request.selection
+        if first.is_damaged:
+            selection = replace(selection, at=holds.time_before(first))
+        lines = [f"{_describe(each)}: {each.error}" for each in failed]
+        lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
+        lines.append(f"  {shlex.join([*request.command, *selection.words])}")
+        raise RestoreFailed("\n".join(lines))
+
+
+def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: Say) -> None:
+    """Wait for a restored cluster's volumes and services; raises RefusedError and HostError."""
+    if swarm_mode.decide(spec, host).kind == "classic":  # it has neither
+        return
+    said_at: dict[str, float] = {}
+    failing_since: dict[str, float] = {}
+    for waited_s, records in poll(spec, host):
+        if records.restored is None:
+            return
+        restored = records.restored
+        members = [member for member in host.consul.members() if member.alive]
+        if spec.rehearsal and restored.unassigned:  # no former node returns, and no more will come
+            replacements.assign_all(spec, host, records, members)
+            continue
+        absent = {node.repository for node in restored.unassigned}
+        running = [
+            each
+            for each in records.restores
+            if each.is_unfinished and (each.is_automatic or each.state != "waiting")
+            if each.node or each.repository not in absent
+        ]
+        _report_progress(running, waited_s, said_at, say)
+        # An early failure may be that of the credentials which the backup had.
+        failing = [each.id for each in running if each.error or each.node not in records.nodes]
+        failing_since = {id_: failing_since.get(id_, waited_s) for id_ in failing}
+        has_hope = any(
+            waited_s - failing_since.get(each.id, waited_s) <= RETRY_TIMEOUT_S for each in running
+        )
+        if not has_hope and not replacements.can_assign(restored, members):
+            break
+    swarm = SwarmLookup.read(host)
+    restores = [each for each in records.restores if each.at >= records.restored_at]
+    _say_results(restores, say)
+    if unfinished := [each for each in restores if each.is_unfinished]:
+        raise RefusedError("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
+    if restored.stopped:
+        say(one_line(f"Not running at the time of the backup: {', '.join(restored.stopped)}"))
+    until_up(host, restores, swarm.by_name.keys() - restored.stopped, directory, say)
+
+
+def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
+    for restore in restores:
+        for line in () if restore.error else restore.message.splitlines():
+            say(one_line(f"{restore.node}: {line}"))
+
+
+def _describe(restore: VolumeRestore) -> str:
+    verb = "is" if len(restore.names) == 1 else "are"
+    node = f" on {restore.node}" if restore.node else ""
+    return f"{' and '.join(restore.names)} {verb} not restored{node}"
+
+
+def _describe_unfinished(
+    restores: Sequence[VolumeRestore], records: ClusterRecords, swarm: SwarmLookup, directory: str
+) -> Iterator[str]:
+    for restore in restores:
+        former = restore.repository.rpartition("-")[0]
+        cause = "it does not report" if restore.node else f"no machine takes the place of {former}"
+        yield f"{_describe(restore)}: {restore.error or cause}."
+        if restore.state == "waiting" and not (restore.is_automatic and restore.node):
+            yield "To go on:"
+        else:
+            yield "It is tried again each minute. To try it now, and to see the result:"
+        yield f"  {holds.fix(restore, swarm.services, swarm.nodes, records.restores, directory)}"
+    services = sorted({name for restore in restores for name in restore.services})
+    yield f"Until then, {', '.join(services)} will not start on an empty volume."
+
+
+def until_released(host: Host, names: Collection[str]) -> None:
+    """Return when these services have lost their constraints; raises HostError."""
+    for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=3 * UNBLOCK_TIMEOUT_S):
+        services = host.engine.swarm_services()
+        held = [each.name for each in services if each.name in names and holds.is_held(each)]
+        if not held:
+            return
+    raise HostError("release", held[0], "no server has done it", "see nodeagent status")
+
+
+def until_up(
+    host: Host, restores: Sequence[VolumeRestore], others: Collection[str], directory: str, say: Say
+) -> None:
+    """Wait for the services of finished restores, and for `others`; raises RefusedError."""
+    restores = [each for each in restores if not each.error]
+    # A task that was stopped for the exchange is still listed for a moment, and a new node may
+    # lack its labels. No new task is up before this time anyway.
+    host.clock.wait(service_state.STABLE_S if restores else 0.0)
+    swarm = SwarmLookup.read(host)
+    _check_placement(restores, swarm)
+    names = {*others, *(name for each in restores for name in each.services)}
+    awaited = {s.id: s.name for s in swarm.services if s.name in names and not s.is_job}
+    left = service_state.wait_until_up(
+        lambda: (SwarmLookup.read(host), host.clock.now()),
+        awaited,
+        host.clock,
+        lambda names: say(f"Waiting until these services are up: {names}"),
+        timeout_s=START_TIMEOUT_S,
+        patience_s=CRASH_PATIENCE_S,
+    )
+    if left:
+        raise ServicesNotUp(left, directory)
+    if awaited:
+        say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
+
+
+def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> None:
+    """Raise RefusedError if a service that wants tasks cannot run on the node with its data."""
+    problems, commands = [], []
+    for restore in restores:
+        node = swarm.ready_node(restore.node)
+        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
+        for service in users:
+            admitting = holds.commands_to_admit(service, node) if node else []
+            if admitting and (service.is_global or service.replicas):
+                problems.append(f"{service.name} cannot run on {restore.node}, which has its data")
+                commands += [f"  {command}" for command in admitting]
+    if problems:
+        heading = f"the data is restored, but {'; '.join(problems)}. Run this on a server:"
+        raise RefusedError("\n".join([heading, *dict.fromkeys(commands)]))
+
+
+def _report_progress(
+    restores: Sequence[VolumeRestore], waited_s: float, said_at: dict[str, float], say: Say
+) -> None:
+    """Say what is waited for, when that changes and again after an interval."""
+    for each in restores:
+        work = _ACTIVITIES.get(each.state, each.state)
+        node = each.source if each.state in ("copying", "saving", "returning") else each.node
+        error = f" (the last attempt has failed: {each.error})" if each.error else ""
+        line = one_line(f"{node or each.node}: {work} {', '.join(each.names)}{error}")
+        is_due = line not in said_at or waited_s - said_at[line] >= PROGRESS_INTERVAL_S
+        if each.node and each.is_unfinished and is_due:
+            say(f"{line}, for {format_duration(waited_s)} now" if line in said_at else line)
+            said_at[line] = waited_s
