@@ -18,7 +18,7 @@ from nodeagent.diagnose.services.trouble import (
     RECENT_S,
     TAIL_LINES,
     WORDINGS,
-    Log,
+    LogTail,
     Trouble,
     is_thorough,
 )
@@ -140,7 +140,7 @@ def _find_trouble(context: Context) -> list[Trouble]:
     if not context.probes.is_root():
         return []
     logs = [
-        Log(text, container_id=container["id"])
+        LogTail(text, container_id=container["id"])
         for container, text in context.cached(read_log_tails)
         if container["state"] == "running" and not container["is_told_to_stop"]
     ]
@@ -167,14 +167,14 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
     tasks = {each["service"]: each for each in containers if each["service"] and each["pid"]}
     if not (services or tasks) or not context.is_active(paths.ENGINE_UNIT):
         return
-    from nodeagent.diagnose.services import examine, peers
+    from nodeagent.diagnose.services import examine, inventory
 
     yield from examine.examine_moves(context, services)
     yield from examine.examine_specs(context, services)
     unexplained = []
     for stored in tasks.values():
         with contextlib.suppress(HostError, OSError):  # the container has just ended
-            task = peers.local_container(context, stored)
+            task = inventory.local_container(context, stored)
             yield from examine.examine_anonymous(context, task)
             yield from examine.examine_localhost(context, task)
             yield from examine.examine_dns_servers(context, task)
@@ -185,7 +185,7 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
     yield from examine.examine_routes(context, unexplained)
 
 
-def _remote_logs(context: Context) -> list[Log]:
+def _remote_logs(context: Context) -> list[LogTail]:
     """On a manager, return the logs of services with tasks on other nodes that come in time."""
     containers = context.cached(read_containers)
     local = Counter(each["service_id"] for each in containers if each["state"] == "running")
@@ -209,7 +209,7 @@ def _remote_logs(context: Context) -> list[Log]:
         ids if is_thorough(context) else ids[:MAX_REMOTE_LOGS],
         LOG_TIMEOUT_S * context.probes.timeout_factor * (4 if is_thorough(context) else 1),
     )
-    return [Log(texts[each]) for each in ids if each in texts]
+    return [LogTail(texts[each]) for each in ids if each in texts]
 
 
 TROUBLE = FactSource("try.connections", _find_trouble, is_slow=True)

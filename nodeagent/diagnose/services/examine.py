@@ -16,33 +16,32 @@ from nodeagent.diagnose.engine.data_root import container_directory, read_contai
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.limits import counters
 from nodeagent.diagnose.network.routes import docker_interface_towards
-from nodeagent.diagnose.services import logs as task_logs
 from nodeagent.diagnose.services import peers
+from nodeagent.diagnose.services.inventory import (
+    RunningContainer,
+    odd_variables_of,
+    read_inventory,
+    read_networks,
+)
 from nodeagent.diagnose.services.logs import (
     Endpoint,
     Line,
     LogTrouble,
     endpoints_in_environment,
+    failed_endpoints,
     is_about_request,
     is_ongoing,
+    parse_lines,
+    repeated_trouble,
     trouble_in_log,
 )
 from nodeagent.diagnose.services.mounts import innermost_target
-from nodeagent.diagnose.services.peers import (
-    LOCALHOST,
-    Client,
-    Container,
-    has_no_route_out,
-    odd_variables_of,
-    read_inventory,
-    read_networks,
-)
-from nodeagent.diagnose.services.settings import PeerResolver, names_of
+from nodeagent.diagnose.services.names import PeerResolver, names_of
 from nodeagent.diagnose.services.trouble import (
     RECENT_S,
     TAIL_LINES,
     WORDINGS,
-    Log,
+    LogTail,
     Trouble,
     is_thorough,
 )
@@ -59,12 +58,12 @@ MAX_ENDPOINTS = 3  # of one log
 TIMEOUT_S = 8.0
 
 
-def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
+def examine_logs(context: Context, logs: Sequence[LogTail]) -> list[Trouble]:
     """Return at most one trouble for each service or container; raises HostError."""
     now = context.probes.clock()["now"]
     lines_by_writer: dict[str, list[Line]] = {}  # by the id of a container or a task
     for log in logs:
-        for line in task_logs.parse_lines(_text_with_times(context, log), now - RECENT_S):
+        for line in parse_lines(_text_with_times(context, log), now - RECENT_S):
             lines_by_writer.setdefault(log.container_id or line.task_id, []).append(line)
     suspects = {
         writer: lines[-TAIL_LINES:]
@@ -74,7 +73,7 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
     if not suspects or not context.is_active(paths.ENGINE_UNIT):
         return []
     inventory = context.cached(read_inventory)
-    by_name: dict[str, Container] = {}  # one of each service, on this node if there is one
+    by_name: dict[str, RunningContainer] = {}  # one of each service, on this node if there is one
     for container in sorted(inventory.containers, key=lambda each: not each.pid):
         if (container.container_id or container.task_id) in suspects:
             by_name.setdefault(container.name, container)
@@ -83,7 +82,7 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
         container = by_name[name]
         lines = suspects[container.container_id or container.task_id]
         with contextlib.suppress(HostError, OSError):  # the container has just ended
-            return _examine(Client(context, inventory, container), lines, now)
+            return _examine(peers.Client(context, inventory, container), lines, now)
         return None
 
     found = map_concurrently(examine, by_name, TIMEOUT_S * context.probes.timeout_factor)
@@ -103,12 +102,12 @@ def _text_with_times(context: Context, log: Log) -> str:
 
 def _has_hint(lines: Sequence[Line]) -> bool:
     return any(
-        task_logs.failed_endpoints(text) is not None or trouble_in_log([text])
+        failed_endpoints(text) is not None or trouble_in_log([text])
         for text in {line.text for line in lines}
     )
 
 
-def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+def _examine(client: peers.Client, lines: Sequence[Line], now: float) -> Trouble | None:
     trouble = (
         _explain_socket_or_mount(client, lines, now)
         or _unreached_peer(client, lines, now)
@@ -117,9 +116,9 @@ def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | Non
     return client.complete(trouble) if trouble else None
 
 
-def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+def _logged_trouble(client: peers.Client, lines: Sequence[Line], now: float) -> Trouble | None:
     """Return a task's own error, where no more is known about it."""
-    repeated = task_logs.repeated_trouble(lines, now) if client.container.is_task else None
+    repeated = repeated_trouble(lines, now) if client.container.is_task else None
     if repeated is None:
         return None
     logged, persists = repeated
@@ -136,7 +135,7 @@ def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Troubl
     return {"kind": kind, "detail": explained.text, "advice": explained.advice, "is_new": is_new}
 
 
-def _is_about_other_site(client: Client, logged: LogTrouble, host: str) -> bool:
+def _is_about_other_site(client: peers.Client, logged: LogTrouble, host: str) -> bool:
     """Whether it is a host that the task's variables do not name, as a monitor logs them."""
     # A private address that times out can be the fault of this cluster's own network.
     is_private = host.startswith(("10.", "172.", "192.168."))
@@ -147,7 +146,7 @@ def _is_about_other_site(client: Client, logged: LogTrouble, host: str) -> bool:
     return is_down and "." in host and not is_configured and not client.may_try(Endpoint(host))
 
 
-def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrouble:
+def _with_cause_in_spec(client: peers.Client, logged: LogTrouble, log: str) -> LogTrouble:
     """Add a setting that healthy services have too, but that explains this trouble."""
     for odd in odd_variables_of(client.context, client.container):
         if odd.may_explain(logged.kind, log):
@@ -160,12 +159,12 @@ def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrou
     return logged
 
 
-def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    configured = task_logs.endpoints_in_environment(client.container.environment)
+def _unreached_peer(client: peers.Client, lines: Sequence[Line], now: float) -> Trouble | None:
+    configured = endpoints_in_environment(client.container.environment)
     lines_by_endpoint: dict[Endpoint, list[Line]] = {}
     logged_hosts: set[str] = set()
     for line in lines:
-        logged = task_logs.failed_endpoints(line.text)
+        logged = failed_endpoints(line.text)
         if logged is not None:
             logged_hosts.update(each.host for each in logged)
             for endpoint in set(_completed(client, logged, configured)):
@@ -176,7 +175,7 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
         return endpoint.host in logged_hosts, bool(endpoint.port), last_at
 
     for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
-        is_ongoing = task_logs.is_ongoing(lines_by_endpoint[endpoint], now)
+        persists = is_ongoing(lines_by_endpoint[endpoint], now)
         if (
             client.network_of(endpoint.host) and client.inventory.services
         ):  # a manager knows when tasks began
@@ -185,8 +184,8 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
                 for each in client.inventory.containers
                 if client.shares_network(each.name) or each is client.container
             )
-            is_ongoing |= lines_by_endpoint[endpoint][-1].at > began_at + peers.NEW_S
-        trouble = peers.explain(client, endpoint, is_ongoing=is_ongoing)
+            persists |= lines_by_endpoint[endpoint][-1].at > began_at + peers.NEW_S
+        trouble = peers.explain(client, endpoint, is_ongoing=persists)
         if trouble:
             is_inferred = trouble.get("is_inferred") or endpoint.host not in logged_hosts
             trouble["is_inferred"] = is_inferred
@@ -195,7 +194,7 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
 
 
 def _completed(
-    client: Client, logged: Sequence[Endpoint], configured: Sequence[Endpoint]
+    client: peers.Client, logged: Sequence[Endpoint], configured: Sequence[Endpoint]
 ) -> Iterator[Endpoint]:
     """Yield the cluster's endpoints in a line, with what it lacks taken from the environment."""
     if not logged:
@@ -219,7 +218,9 @@ _SOCKET_ERROR = re.compile(r"(?i)cannot connect|no such file|ENOENT|denied|EACCE
 _SOCKET = re.compile(r"(?:/[\w.-]{1,40}){1,5}/docker\.sock")
 
 
-def _explain_socket_or_mount(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+def _explain_socket_or_mount(
+    client: peers.Client, lines: Sequence[Line], now: float
+) -> Trouble | None:
     """Return the first trouble with a file that the lines keep showing.
 
     One line is not enough: many programs look for a file or the socket once, and do without it.
@@ -239,7 +240,7 @@ def _explain_socket_or_mount(client: Client, lines: Sequence[Line], now: float) 
     return None
 
 
-def _trouble_in_line(client: Client, text: str) -> Trouble | None:
+def _trouble_in_line(client: peers.Client, text: str) -> Trouble | None:
     mounts, pid = client.container.mounts, client.container.pid
     socket, logged = _SOCKET.search(text), trouble_in_log([text])
     is_denied = logged is not None and logged.kind == "log-permission-denied"
@@ -281,7 +282,7 @@ MAX_ADDRESSES = 8  # of one task, each with a call of `ip`
 SAMPLE_S = 3.0  # between two readings of a counter
 
 
-def examine_routes(context: Context, tasks: Sequence[Container]) -> Iterator[Trouble]:
+def examine_routes(context: Context, tasks: Sequence[RunningContainer]) -> Iterator[Trouble]:
     """Yield the tasks on this node that have tried often since their start, and still do.
 
     One that looks for updates now and then is left out, and so is one that has waited for a peer.
@@ -291,8 +292,8 @@ def examine_routes(context: Context, tasks: Sequence[Container]) -> Iterator[Tro
     for task in tasks:
         count = _attempts_without_route(context, task)
         if count > max(1.0, (now - task.began_at) / SAMPLE_S):
-            client = Client(context, context.cached(read_inventory), task)
-            if has_no_route_out(client):
+            client = peers.Client(context, context.cached(read_inventory), task)
+            if peers.has_no_route_out(client):
                 suspects.append((client, count))
     if suspects:
         context.probes.wait(SAMPLE_S)
@@ -301,13 +302,13 @@ def examine_routes(context: Context, tasks: Sequence[Container]) -> Iterator[Tro
             yield client.complete({"kind": "no-route-out", "detail": ", ".join(client.networks)})
 
 
-def _attempts_without_route(context: Context, task: Container) -> int:
+def _attempts_without_route(context: Context, task: RunningContainer) -> int:
     text = counters.read(context, f"/proc/{task.pid}/net/snmp")
     rows = [line.split() for line in text.splitlines() if line.startswith("Ip:")]
     return int(dict(zip(*rows, strict=True)).get("OutNoRoutes", 0))
 
 
-def examine_dns_servers(context: Context, task: Container) -> Iterator[Trouble]:
+def examine_dns_servers(context: Context, task: RunningContainer) -> Iterator[Trouble]:
     """Yield the DNS server of a task on this node, if an overlay network's subnet hides it."""
     path = f"{container_directory(context, task.container_id)}/hostconfig.json"
     for server in (parse_json_object(context.read_text(path)).get("Dns") or ())[:1]:
@@ -316,18 +317,20 @@ def examine_dns_servers(context: Context, task: Container) -> Iterator[Trouble]:
             yield client.complete({"kind": "dns-hidden", "host": server, "detail": network})
 
 
-def examine_addresses(context: Context, task: Container) -> Iterator[Trouble]:
+def examine_addresses(context: Context, task: RunningContainer) -> Iterator[Trouble]:
     """Yield an address in a task's variables or log that this node routes into an own bridge."""
     endpoints = endpoints_in_environment(task.environment)
     since = context.probes.clock()["now"] - RECENT_S
     for stored, text in context.cached(read_log_tails):
         if stored["id"] == task.container_id:
-            for line in task_logs.parse_lines(text, since)[-TAIL_LINES:]:
-                endpoints += task_logs.failed_endpoints(line.text) or ()
-    addresses = [each.host for each in endpoints if each.is_address and each.host not in LOCALHOST]
+            for line in parse_lines(text, since)[-TAIL_LINES:]:
+                endpoints += failed_endpoints(line.text) or ()
+    addresses = [
+        each.host for each in endpoints if each.is_address and each.host not in peers.LOCALHOST
+    ]
     for address in list(dict.fromkeys(addresses))[:MAX_ADDRESSES]:
         if bridge := docker_interface_towards(context, address):
-            client = Client(context, context.cached(read_inventory), task)
+            client = peers.Client(context, context.cached(read_inventory), task)
             local = [each for each in client.inventory.containers if each.pid]
             is_taken = any(address in each.addresses.values() for each in local)
             if not is_taken and not client.network_of(address):
@@ -380,7 +383,7 @@ def _endpoints(service: SwarmService) -> list[Endpoint]:
     return [
         each
         for each in dict.fromkeys(endpoints_in_environment(settings))
-        if each.host not in LOCALHOST
+        if each.host not in peers.LOCALHOST
         and (each.is_address or "." not in each.host.removeprefix("tasks."))
         and (each.is_surely_host or not 0 < each.port < 80)  # postgres:16 is an image
     ]
@@ -414,7 +417,7 @@ def _explain(context: Context, name: str, endpoint: Endpoint) -> Iterator[Troubl
             yield client.complete({**trouble, "host": endpoint.host, "port": endpoint.port})
 
 
-def examine_passwords(context: Context, task: Container) -> Iterator[Trouble]:
+def examine_passwords(context: Context, task: RunningContainer) -> Iterator[Trouble]:
     """Yield the odd password or token of a task on this node, if its own log names it."""
     logs = {stored["id"]: text for stored, text in context.cached(read_log_tails)}
     if task.container_id not in logs:
@@ -428,7 +431,7 @@ def examine_passwords(context: Context, task: Container) -> Iterator[Trouble]:
             return
 
 
-def examine_localhost(context: Context, task: Container) -> Iterator[Trouble]:
+def examine_localhost(context: Context, task: RunningContainer) -> Iterator[Trouble]:
     """Yield the peer that has a port which a task on this node seeks on localhost.
 
     An address for HTTP is left out, since it is often meant for a browser.
@@ -483,7 +486,7 @@ def _explain_move(service: SwarmService, left: LeftData, mount: str, now: float)
     return {**trouble, "advice": advice, "constraints": [constraint]}
 
 
-def examine_anonymous(context: Context, task: Container) -> Iterator[Trouble]:
+def examine_anonymous(context: Context, task: RunningContainer) -> Iterator[Trouble]:
     """Yield the anonymous volume to which a task on this node writes, if it has no other data.
 
     An image's VOLUME gives each task a new one, unless a mount has exactly that target.
@@ -512,7 +515,7 @@ def examine_anonymous(context: Context, task: Container) -> Iterator[Trouble]:
         yield {**trouble, "kind": "data-lost" if was_replaced else "anonymous"}
 
 
-def _has_new_file(context: Context, task: Container, target: str) -> bool:
+def _has_new_file(context: Context, task: RunningContainer, target: str) -> bool:
     """Whether the task has written a file in the top two levels of a mount."""
     path = task.written[target]
     files = context.files(f"{path}/*", f"{path}/*/*", limit=MAX_FILES).values()

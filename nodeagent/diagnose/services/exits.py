@@ -14,7 +14,8 @@ from nodeagent.diagnose.limits.limits import RAISE_FACTOR
 from nodeagent.diagnose.services.failures import Explanation
 from nodeagent.diagnose.services.logs import MAX_LINE_LENGTH, MAX_LINES, LogTrouble, trouble_in_log
 from nodeagent.diagnose.services.mounts import mount_with
-from nodeagent.diagnose.services.settings import DIAGNOSE, PeerResolver, TaskContext, names_of
+from nodeagent.diagnose.services.names import PeerResolver, names_of
+from nodeagent.diagnose.services.task_context import DIAGNOSE, TaskContext
 from nodeagent.machine.swarm.services import Mount
 
 # -- Explains a task whose program was started and has ended: by memory, a signal or an exit code.

@@ -26,7 +26,7 @@ from nodeagent.diagnose.services.mounts import (
     explain_outdated_volume,
     with_file_details,
 )
-from nodeagent.diagnose.services.settings import (
+from nodeagent.diagnose.services.task_context import (
     DIAGNOSE,
     MAX_ERROR_IN_CAUSE,
     PROGRAM_SETTINGS,

@@ -28,7 +28,7 @@ from nodeagent.agent.features.service_failures.tasks import (
 from nodeagent.core import json_records
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import HOUR_S, format_duration
-from nodeagent.diagnose.services import scheduler, settings
+from nodeagent.diagnose.services import scheduler
 from nodeagent.diagnose.services.failed_task import explain_failed_task
 from nodeagent.diagnose.services.failures import (
     Explanation,
@@ -40,8 +40,7 @@ from nodeagent.diagnose.services.failures import (
     rollback_command,
     update_command,
 )
-from nodeagent.diagnose.services.scheduler import usable_nodes
-from nodeagent.diagnose.services.settings import can_roll_back, with_new_tasks
+from nodeagent.diagnose.services.task_context import can_roll_back, with_new_tasks
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import (
     DEFAULT_HEALTH_INTERVAL_S,
@@ -129,7 +128,7 @@ def _explain_tasks_not_running(swarm: SwarmIndex, service: SwarmService) -> list
 
 def _explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
-    if not service.is_global or has_tasks or usable_nodes(swarm, service):
+    if not service.is_global or has_tasks or scheduler.usable_nodes(swarm, service):
         return []
     explanation = scheduler.explain_global_without_node(swarm, service)
     if explanation is None:
@@ -286,7 +285,7 @@ def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> 
     if service.template.restart_condition != "none" and not service.template.max_restarts:
         last_tasks = [task for task in last_tasks if task.state == "complete"]
     if service.is_global:
-        nodes = usable_nodes(swarm, service)
+        nodes = scheduler.usable_nodes(swarm, service)
         return [task for task in last_tasks if swarm.node_of(task) in nodes]
     last_tasks.sort(key=lambda task: -task.created_at)
     return last_tasks[: max(service.replicas - filled, 0)]
@@ -434,10 +433,10 @@ def _with_way_out(
     swarm: SwarmIndex, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
     """Have the fix end the pause: any update resumes, even one that changes nothing."""
-    if not explanation.fix and settings.can_roll_back(swarm, service):
+    if not explanation.fix and can_roll_back(swarm, service):
         return replace(explanation, fix=(rollback_command(service.name),))
     if explanation.fix and has_old_tasks:
-        return settings.with_new_tasks(service, explanation)
+        return with_new_tasks(service, explanation)
     return explanation
 
 

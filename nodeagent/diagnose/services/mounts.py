@@ -21,7 +21,7 @@ from nodeagent.agent.features.service_failures.records import (
 from nodeagent.core import error_texts
 from nodeagent.diagnose.services.failures import Explanation
 from nodeagent.diagnose.services.logs import trouble_in_log
-from nodeagent.diagnose.services.settings import DIAGNOSE, KnownError, TaskContext
+from nodeagent.diagnose.services.task_context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
 from nodeagent.shared.fixes import loses_data

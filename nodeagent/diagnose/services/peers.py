@@ -7,33 +7,18 @@ cluster's tasks and containers are connected to.
 from __future__ import annotations
 
 import contextlib
-import re
 import sys
-import urllib.parse
-from collections.abc import Iterator, Sequence
-from dataclasses import field
-from ipaddress import ip_address, ip_network
 
 from nodeagent.core.errors import CommandFailed, HostError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import JsonView, flag, text, views
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.collect import Context, parse_json_object
-from nodeagent.diagnose.engine.data_root import container_directory, read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network.dns import resolve_in_container
+from nodeagent.diagnose.services.inventory import Inventory, RunningContainer
 from nodeagent.diagnose.services.logs import Endpoint
-from nodeagent.diagnose.services.settings import PeerResolver
-from nodeagent.diagnose.services.tasks import list_services
+from nodeagent.diagnose.services.names import PeerResolver
 from nodeagent.diagnose.services.trouble import Trouble
-from nodeagent.diagnose.services.variables import OddVariable, odd_variables
 from nodeagent.diagnose.use.listeners import FIRST_EPHEMERAL_PORT, STARTUP_S, read_listeners
-from nodeagent.machine.docker.containers import CONFIG_FILE
-from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.model import short_hostname
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import STACK_LABEL, FileReference, SwarmService, SwarmTask
-from nodeagent.shared.disruption import DISPOSABLE_LABEL, local_mounts
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.disruption import local_mounts
 
 LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
 NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")
@@ -44,7 +29,7 @@ MAX_TRIED_PEERS = 4
 class Client:
     """A running container, and its peers, which go by their names."""
 
-    def __init__(self, context: Context, inventory: Inventory, container: Container) -> None:
+    def __init__(self, context: Context, inventory: Inventory, container: RunningContainer) -> None:
         self.context = context
         self.inventory = inventory
         self.container = container
@@ -59,7 +44,7 @@ class Client:
         """Return the service of this name; an empty one on a worker, or for a container's name."""
         return next((each for each in self.inventory.services if each.name == name), SwarmService())
 
-    def containers_of(self, name: str) -> list[Container]:
+    def containers_of(self, name: str) -> list[RunningContainer]:
         """Return the containers of a peer, those on this node first."""
         named = [each for each in self.inventory.containers if each.name == name]
         return sorted(named, key=lambda each: not each.pid)
@@ -273,7 +258,7 @@ def _explain_port(client: Client, peer: str, port: int) -> Trouble | None:
     return _trouble(client, "refused", peer) if answer == "refused" else None
 
 
-def _connect(client: Client, target: Container, port: int) -> tuple[str, str]:
+def _connect(client: Client, target: RunningContainer, port: int) -> tuple[str, str]:
     """Return a network that both are in, and the outcome of a connection there; "" for none."""
     for network in client.container.addresses:
         if network != "ingress" and (address := target.addresses.get(network)):
@@ -281,7 +266,7 @@ def _connect(client: Client, target: Container, port: int) -> tuple[str, str]:
     return "", ""
 
 
-def _explain_listeners(client: Client, target: Container, port: int) -> Trouble | None:
+def _explain_listeners(client: Client, target: RunningContainer, port: int) -> Trouble | None:
     """Return where a container on this node listens, unless it does so on this port."""
     listeners = read_listeners(client.context, target.pid, "tcp")
     ports = sorted({each.port for each in listeners if not each.address.is_loopback})
@@ -299,7 +284,7 @@ def target_ports(service: SwarmService) -> dict[int, int]:
     }
 
 
-def listens(context: Context, container: Container, port: int) -> bool:
+def listens(context: Context, container: RunningContainer, port: int) -> bool:
     """Whether a container on this node listens on a port, with TCP or UDP, at any address."""
     sockets = [read_listeners(context, container.pid, protocol) for protocol in ("tcp", "udp")]
     return any(each.port == port for each in (*sockets[0], *sockets[1]))
@@ -353,7 +338,9 @@ except OSError:
 """
 
 
-def _resolve_as_container(context: Context, container: Container, name: str) -> list[str] | None:
+def _resolve_as_container(
+    context: Context, container: RunningContainer, name: str
+) -> list[str] | None:
     """Return a name's addresses in a container on this node; None if that cannot be tried."""
     if not container.pid:
         return None
@@ -368,7 +355,9 @@ def _resolve_as_container(context: Context, container: Container, name: str) -> 
     return addresses or None
 
 
-def _connect_as_container(context: Context, container: Container, address: str, port: int) -> str:
+def _connect_as_container(
+    context: Context, container: RunningContainer, address: str, port: int
+) -> str:
     """Return connected, refused or unreachable; "" if it cannot be tried."""
     if not container.pid:
         return ""
@@ -377,180 +366,3 @@ def _connect_as_container(context: Context, container: Container, address: str, 
         command = ("nsenter", f"--net=/proc/{container.pid}/ns/net", *python)
         return context.probes.run(*command, timeout_s=TIMEOUT_S).strip()
     return ""
-
-
-# -- Lists the running containers that this node knows of, with their addresses and mounts.
-#
-# A manager knows all tasks. A worker knows its own containers, and the tasks in their networks.
-
-RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
-MAX_PASSWORD_BYTES = 200  # a longer secret is mostly a file of several lines, such as a key
-
-
-class Network(JsonView):
-    """One entry of `GET /networks`."""
-
-    id = text("Id")
-    name = text("Name")
-    driver = text("Driver")
-    is_attachable = flag("Attachable")
-    is_internal = flag("Internal")
-    gateways = views("IPAM.Config", lambda pool: str(pool.get("Gateway") or ""))
-    subnets = views("IPAM.Config", lambda pool: str(pool.get("Subnet") or ""))
-
-    def is_overlay_with(self, host: str) -> bool:
-        """Whether it is an overlay network, and `host` is an address in it."""
-        with contextlib.suppress(ValueError):  # it is a name
-            is_inside = any(ip_address(host) in ip_network(each) for each in self.subnets)
-            return is_inside and self.driver == "overlay"
-        return False
-
-
-@frozen_dataclass(kw_only=True)
-class Container:
-    """A running container, on this node or on another."""
-
-    name: str  # of its service, if it is a task
-    is_task: bool = True
-    aliases: Sequence[str] = ()  # other names and addresses, where the Swarm's specs are not known
-    task_id: str = ""  # only on another node
-    container_id: str = ""
-    node: str
-    is_on_manager: bool = False
-    began_at: float = 0.0
-    pid: int = 0  # 0 on another node
-    addresses: dict[str, str]  # by the network's name
-    environment: Sequence[str] = field(default=(), repr=False)
-    mounts: dict[str, str] = field(default_factory=dict)  # sources by their targets; "" for none
-    # Only on this node: the paths of the mounts that can hold data, by their targets.
-    written: dict[str, str] = field(default_factory=dict)
-    anonymous: Sequence[str] = ()  # the targets of those that are volumes without a name
-    secret_ids: dict[str, str] = field(default_factory=dict)  # by their paths in the container
-
-
-@frozen_dataclass(kw_only=True)
-class Inventory:
-    containers: list[Container]
-    networks: list[Network]
-    services: Sequence[SwarmService] = ()  # all on a manager, else none
-    nodes: Sequence[SwarmNode] = ()  # likewise
-
-
-def read_networks(context: Context) -> list[Network]:
-    return [Network(entry) for entry in query_engine(context, "/networks")]
-
-
-def read_inventory(context: Context) -> Inventory:
-    """Raises HostError if the Engine does not answer."""
-    networks = context.cached(read_networks)
-    services = context.cached(list_services)
-    is_manager = services is not None or bool(
-        nested_object(query_engine(context, "/info"), "Swarm").get("ControlAvailable")
-    )
-    local = {
-        each["id"]: local_container(context, each, is_on_manager=is_manager)
-        for each in context.cached(read_containers)
-        if each["state"] == "running"
-    }
-    if services is None:
-        containers = [*local.values(), *_tasks_from_gossip(context, networks)]
-        return Inventory(containers=containers, networks=networks)
-    nodes = {entry["ID"]: SwarmNode.from_api(entry) for entry in query_engine(context, "/nodes")}
-    names = {service.id: service.name for service in services}
-    # A task's container that the Swarm does not list as running is not yet healthy.
-    containers = [each for each in local.values() if not each.is_task]
-    for task in map(SwarmTask, query_engine(context, f"/tasks?filters={RUNNING}")):
-        if task.is_running and task.service_id in names and task.node_id in nodes:
-            listed = _task_container(task, names[task.service_id], nodes[task.node_id])
-            containers.append(local.get(task.container_id, listed))
-    return Inventory(
-        containers=containers, networks=networks, services=services, nodes=list(nodes.values())
-    )
-
-
-def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> Container:
-    mounts = {mount.target: mount.source for mount in task.template.mounts}
-    return Container(
-        name=service_name,
-        task_id=task.id,
-        node=node.name,
-        is_on_manager=node.role == "manager",
-        began_at=task.state_since,
-        addresses={each.network_name: each.address for each in task.attachments},
-        environment=task.template.environment,
-        mounts=dict.fromkeys(task.template.mounted_paths, "") | mounts,
-    )
-
-
-def local_container(
-    context: Context, stored: StoredContainer, *, is_on_manager: bool = False
-) -> Container:
-    """A `StoredContainer` lacks the environment, which may hold secrets, so its file is read."""
-    path = f"{container_directory(context, stored['id'])}/{CONFIG_FILE}"
-    file = parse_json_object(context.read_text(path))
-    networks = nested_object(file, "NetworkSettings", "Networks")
-    name = stored["service"] or stored["name"]
-    stack = nested_object(file, "Config", "Labels").get(STACK_LABEL, "")
-    aliases = [name.removeprefix(f"{stack}_")]
-    for settings in networks.values():
-        aliases += settings.get("Aliases") or ()
-    written, anonymous = {}, []
-    is_disposable = nested_object(file, "Config", "Labels").get(DISPOSABLE_LABEL) == "true"
-    for target, mount in nested_object(file, "MountPoints").items():
-        if mount.get("RW") and mount.get("Type") != "tmpfs" and not is_disposable:
-            written[target] = f"/proc/{stored['pid']}/root{target}"
-            if re.fullmatch("[0-9a-f]{64}", mount.get("Name") or ""):
-                anonymous.append(target)
-    secrets = file.get("SecretReferences") or ()
-    files = [*secrets, *(file.get("ConfigReferences") or ())]
-    return Container(
-        name=name,
-        aliases=aliases,
-        is_task=bool(stored["service"]),
-        container_id=stored["id"],
-        node=short_hostname(context.probes.hostname()),
-        is_on_manager=is_on_manager,
-        began_at=stored["began_at"],
-        pid=stored["pid"],
-        addresses={network: networks[network].get("IPAddress", "") for network in networks},
-        environment=nested_object(file, "Config").get("Env") or (),
-        mounts={FileReference(each).path: "" for each in files} | stored["mounts"],
-        written=written,
-        anonymous=anonymous,
-        secret_ids={FileReference(each).path: each.get("SecretID", "") for each in secrets},
-    )
-
-
-def odd_variables_of(context: Context, container: Container) -> Iterator[OddVariable]:
-    """Of a secret, only the last byte is read, and only if it is as short as a password."""
-
-    def ends_in_newline(target: str) -> bool:
-        if target not in container.secret_ids:
-            return False
-        directory = container_directory(context, container.container_id)
-        path = f"{directory}/mounts/secrets/{container.secret_ids[target]}"
-        file = context.probes.stat(path)
-        is_short = file is not None and file.size_bytes <= MAX_PASSWORD_BYTES
-        return is_short and context.probes.tail(path, 1) == "\n"
-
-    return odd_variables(container.environment, container.mounts, ends_in_newline)
-
-
-def _tasks_from_gossip(context: Context, networks: Sequence[Network]) -> Iterator[Container]:
-    """Yield the tasks that the gossip has made known in this node's overlay networks."""
-    for network in networks:
-        if network.driver != "overlay" or network.name == "ingress":
-            continue
-        try:
-            details = query_engine(context, f"/networks/{network.id}?verbose=true")
-        except HostError:
-            continue
-        services = nested_object(details, "Services")
-        for name in filter(None, services):  # under "" are the containers that are no tasks
-            for task in services[name].get("Tasks") or ():
-                yield Container(
-                    name=name,
-                    node=nested_object(task, "Info").get("Host IP", "another node"),
-                    addresses={network.name: task["EndpointIP"]},
-                    aliases=[services[name].get("VIP", "")],
-                )

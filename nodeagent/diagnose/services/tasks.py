@@ -24,7 +24,6 @@ from nodeagent.agent.features.service_failures.records import (
     TaskReport,
     parse_legacy_record,
 )
-from nodeagent.agent.features.service_failures.tasks import may_complete
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import format_time
@@ -48,9 +47,55 @@ if TYPE_CHECKING:
     from nodeagent.diagnose.services.on_worker import OwnTask
 
 
-# -- Checks that services are as their specs want them.
+OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers reported it
+LOG_LINES = 5
+LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
+MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
+OWN_TASKS_TIMEOUT_S = 1.5
+REPLACED_WITHIN_S = 3600.0
+FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
+TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
+# moby/swarmkit agent/exec/controller.go, `Do`
+_TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
 
-OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers have reported it
+
+class KnownService(TypedDict, total=False):
+    """A service. Only a manager knows all of them, and their numbers of tasks in the Swarm."""
+
+    name: str
+    stack: str  # "" if it has none, or that is not known
+    running: int  # on a worker, the tasks on that node
+    desired: int | None  # None on a worker, and for a job
+    replaced_on: list[str]  # the node of each task that `_replaced_tasks` finds
+    waits_for: str  # why it is not up; "" if it is, or if that is not known
+    has_failed_update: bool  # its update is paused, or the Swarm has recently rolled it back
+
+
+class FailureFacts(TypedDict):
+    failure: JsonObject  # a ServiceFailure
+    is_elsewhere: bool  # nothing on this node can have caused it
+
+
+class ServiceFacts(TypedDict):
+    is_manager: bool  # `known` has all services
+    known: list[KnownService]
+    failures: list[FailureFacts]
+    reported_at: float  # when the servers wrote the failures, in s since 1970; 0 if read here
+
+
+class MissingTasks(TypedDict):
+    """A failure without an explanation: from a bundle of 0.2.0, or one that no server reports."""
+
+    service: str
+    count: str  # `0 of 2`; "" where it is not known
+    error: str  # as the Swarm reports it
+    is_new: bool  # the next task may run in a moment
+
+
+NO_SERVICES: ServiceFacts = {"is_manager": False, "known": [], "failures": [], "reported_at": 0}
+
+
+# -- Checks
 
 
 def _check_tasks(facts: Facts) -> Iterator[Finding]:
@@ -116,51 +161,6 @@ def _parse_failure(data: JsonObject) -> ServiceFailure:
 # record.
 #
 # docs/service-failures.md describes how the two get their knowledge.
-
-MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
-
-OWN_TASKS_TIMEOUT_S = 1.5
-REPLACED_WITHIN_S = 3600.0
-FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
-TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
-# moby/swarmkit agent/exec/controller.go, `Do`
-_TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
-
-
-class KnownService(TypedDict, total=False):
-    """A service. Only a manager knows all of them, and their numbers of tasks in the Swarm."""
-
-    name: str
-    stack: str  # "" if it has none, or that is not known
-    running: int  # on a worker, the tasks on that node
-    desired: int | None  # None on a worker, and for a job
-    replaced_on: list[str]  # the node of each task that `_replaced_tasks` finds
-    waits_for: str  # why it is not up; "" if it is, or if that is not known
-    has_failed_update: bool  # its update is paused, or the Swarm has recently rolled it back
-
-
-class FailureFacts(TypedDict):
-    failure: JsonObject  # a ServiceFailure
-    is_elsewhere: bool  # nothing on this node can have caused it
-
-
-class ServiceFacts(TypedDict):
-    is_manager: bool  # `known` has all services
-    known: list[KnownService]
-    failures: list[FailureFacts]
-    reported_at: float  # when the servers wrote the failures, in s since 1970; 0 if read here
-
-
-class MissingTasks(TypedDict):
-    """A failure without an explanation: from a bundle of 0.2.0, or one that no server reports."""
-
-    service: str
-    count: str  # `0 of 2`; "" where it is not known
-    error: str  # as the Swarm reports it
-    is_new: bool  # the next task may run in a moment
-
-
-NO_SERVICES: ServiceFacts = {"is_manager": False, "known": [], "failures": [], "reported_at": 0}
 
 
 def list_services(context: Context) -> list[SwarmService] | None:
@@ -231,7 +231,9 @@ def _known(
     known = []
     for each in services:
         lacks_tasks = each.running_tasks < each.desired_tasks
-        is_job = each.is_job or (lacks_tasks and each.name not in unsettled and may_complete(each))
+        is_job = each.is_job or (
+            lacks_tasks and each.name not in unsettled and tasks.may_complete(each)
+        )
         is_rolled_back = each.was_rolled_back_by_swarm and each.name in warned
         service = KnownService(
             name=each.name,
@@ -418,9 +420,6 @@ SOURCES: tuple[FactSource[Any], ...] = (SERVICES, MISSING_TASKS)
 
 
 # -- Reads the last log lines of failed tasks, which `diagnose` shows as evidence.
-
-LOG_LINES = 5
-LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
 
 
 def _task_logs(

@@ -14,7 +14,7 @@ RECENT_S = 120.0
 TAIL_LINES = 30
 
 
-class Log(NamedTuple):
+class LogTail(NamedTuple):
     """The end of the log of a container on this node, or of a service's tasks on all nodes."""
 
     text: str

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.diagnose.services.settings import PeerResolver
+from nodeagent.diagnose.services.names import PeerResolver
 from nodeagent.machine.swarm.services import SwarmService
 
 
