@@ -1,4 +1,4 @@
-"""Checks that running containers reach their peers, the Docker socket and their own files."""
+"""The check `use.connections`: containers reach their peers, the Docker socket and their files."""
 
 from __future__ import annotations
 
@@ -128,10 +128,9 @@ def _look(trouble: Trouble) -> tuple[str, ...]:
     return (f"docker logs --tail 20 {name}",)
 
 
-# -- Facts about running containers that do not reach a peer, the Docker socket or their own files.
+# -- Facts
 #
-# A recent log line or a variable is only a hint; what it names is then tried, or looked up in the
-# Swarm's specs. examine.py and peers.py are imported only if there is a task or a log.
+# examine.py is imported only if there is a task or a log.
 
 MAX_REMOTE_LOGS = 10  # services
 

@@ -1,4 +1,7 @@
-"""Examines running tasks: their logs, routes, DNS servers, settings and volumes."""
+"""Collects the facts of `use.connections`, by examining running tasks.
+
+A log line or an environment variable is only a hint. peers.py then tests what it refers to.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, SwarmService
 from nodeagent.shared.data_risks import LeftData, describe_mount, find_left_data
 from nodeagent.shared.disruption import local_mounts
 
-# -- Examines concurrently each log that shows trouble.
+# -- Logs
 
 MAX_ENDPOINTS = 3  # of one log
 TIMEOUT_S = 8.0
@@ -91,7 +94,7 @@ def examine_logs(context: Context, logs: Sequence[LogTail]) -> list[Trouble]:
     return [trouble for name in by_name if (trouble := found.get(name))]
 
 
-def _text_with_times(context: Context, log: Log) -> str:
+def _text_with_times(context: Context, log: LogTail) -> str:
     """The files of the driver `local` are binary, so the Engine is asked for their lines."""
     if log.container_id and '{"log"' not in log.text:
         options = f"stdout=1&stderr=1&timestamps=1&tail={TAIL_LINES}"
@@ -122,7 +125,7 @@ def _logged_trouble(client: peers.Client, lines: Sequence[Line], now: float) -> 
     if repeated is None:
         return None
     logged, persists = repeated
-    # The peer may be starting, and has been tried if it is the cluster's own.
+    # The peer may be starting, and has already been tested if it is in the cluster.
     host = logged.subject.partition(":")[0]
     is_tried = client.container.pid and host and client.find_peer(host)
     explained = _with_cause_in_spec(client, logged, " ".join(line.text for line in lines))
@@ -136,7 +139,7 @@ def _logged_trouble(client: peers.Client, lines: Sequence[Line], now: float) -> 
 
 
 def _is_about_other_site(client: peers.Client, logged: LogTrouble, host: str) -> bool:
-    """Whether it is a host that the task's variables do not name, as a monitor logs them."""
+    """Whether the log is about a host that the task does not depend on, as a monitor's is."""
     # A private address that times out can be the fault of this cluster's own network.
     is_private = host.startswith(("10.", "172.", "192.168."))
     is_down = logged.kind == "log-connection-refused" or (
@@ -176,9 +179,8 @@ def _unreached_peer(client: peers.Client, lines: Sequence[Line], now: float) -> 
 
     for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
         persists = is_ongoing(lines_by_endpoint[endpoint], now)
-        if (
-            client.network_of(endpoint.host) and client.inventory.services
-        ):  # a manager knows when tasks began
+        # Only a manager knows when the other tasks were started.
+        if client.network_of(endpoint.host) and client.inventory.services:
             began_at = max(
                 each.began_at
                 for each in client.inventory.containers
@@ -211,7 +213,7 @@ def _completed(
             yield Endpoint(endpoint.host, port, is_surely_host=True)
 
 
-# -- Finds in a running container's log that it cannot use the Docker socket or a mounted path.
+# -- The Docker socket and mounts
 
 _NO_MANAGER = "not a swarm manager"  # moby daemon/cluster/cluster.go, `errNoManager`
 _SOCKET_ERROR = re.compile(r"(?i)cannot connect|no such file|ENOENT|denied|EACCES")
@@ -271,7 +273,7 @@ def _trouble_in_line(client: peers.Client, text: str) -> Trouble | None:
     return {"kind": "path-missing", "path": path, "detail": origin} if pid else None
 
 
-# -- Finds the tasks whose networks keep them from reaching other hosts, or their DNS servers.
+# -- Routes and DNS servers
 #
 # The kernel counts the packets without a route for each network namespace. The look-up of a name
 # that no container has counts too, because Docker forwards it from the container's namespace.
@@ -283,9 +285,9 @@ SAMPLE_S = 3.0  # between two readings of a counter
 
 
 def examine_routes(context: Context, tasks: Sequence[RunningContainer]) -> Iterator[Trouble]:
-    """Yield the tasks on this node that have tried often since their start, and still do.
+    """Yield the tasks on this node that keep sending packets for which there is no route.
 
-    One that looks for updates now and then is left out, and so is one that has waited for a peer.
+    An occasional check for updates is not reported, nor is a past wait for a peer.
     """
     now = context.probes.clock()["now"]
     suspects = []
@@ -340,7 +342,7 @@ def examine_addresses(context: Context, task: RunningContainer) -> Iterator[Trou
                 return
 
 
-# -- Examines what the variables and arguments of running tasks name, even if no log shows trouble.
+# -- Variables and arguments
 
 MIN_SHARED = 5  # variables that two services have in common, if they have one env_file
 
@@ -449,7 +451,7 @@ def examine_localhost(context: Context, task: RunningContainer) -> Iterator[Trou
                 return
 
 
-# -- Finds running tasks that do not have their data, or write it where their successor will not.
+# -- Data that is left behind
 
 SETTLED_S = 3600.0  # a task that has run for so long on its new node has data of its own there
 MAX_FILES = 50  # that are looked at on each level of a volume

@@ -1,4 +1,8 @@
-"""Explains a task that has run and ended: by its exit code, its health check or its peer."""
+"""Explains a task whose program was started and has ended.
+
+The cause is found in its exit code, its health check or its log. If the log shows that another
+service cannot be reached, the state of that service is added.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from nodeagent.diagnose.services.names import PeerResolver, names_of
 from nodeagent.diagnose.services.task_context import DIAGNOSE, TaskContext
 from nodeagent.machine.swarm.services import Mount
 
-# -- Explains a task whose program was started and has ended: by memory, a signal or an exit code.
+# -- Memory, signals and exit codes
 
 MIN_PROPOSED_LIMIT_MIB = 64  # runc itself needs some while it starts the container
 KILLED = 137
@@ -44,7 +48,7 @@ _SIGNALS = {
     153: "exceeded its ulimit on the size of files (SIGXFSZ)",
     159: "made a system call that seccomp forbids (SIGSYS)",
 }
-# The shells' own.
+# The shells' conventions for the other exit codes.
 _MEANINGS = {
     1: "the program's own general error",
     2: "by convention wrong arguments, or an error in a shell script",
@@ -61,11 +65,13 @@ _OUTSIDE_TROUBLE = (
     "log-certificate",
     "log-no-space",
 )
+UNRESOLVED = "log-name-unresolved"
+_NOT_CONNECTED = ("log-connection-refused", "log-connection-timeout")
 _NODE_TROUBLE = ("log-connection-timeout", "log-no-space", "log-limit-reached")
 
 
 def explain_out_of_memory(task: TaskContext) -> Explanation | None:
-    """Return whose memory has run out; None if the kernel has not killed the task for that."""
+    """Explain a task that the OOM killer has ended; None for any other task."""
     if not task.report.is_oom_killed and _KILLED_AT_START not in task.error:
         return None
     limit_mib = _memory_limit_mib(task)
@@ -138,7 +144,7 @@ def _ended_without_error(task: TaskContext) -> Explanation:
     trouble = trouble_in_log(task.log_lines)
     return task.explanation(
         "exit-zero",
-        f"its program on {task.node} ends with exit code 0, but a service's program has to stay",
+        f"its program on {task.node} ends with exit code 0, but it has to keep running",
         f"the program is {program}" if program else "",
         f"its log shows that {trouble.text}" if trouble else "",
         "a daemon has to stay in the foreground; what is meant to run once needs the mode "
@@ -171,7 +177,7 @@ def _explain_trouble(task: TaskContext, code: int, trouble: LogTrouble) -> Expla
         evidence.append("the service is in no network, so it finds no other service by name")
     if trouble.kind == "program-wrong-format":
         processor = task.node_description.platform.architecture or "?"
-        evidence.append(printable(f"the node's processor is {processor}"))
+        evidence.append(printable(f"the node's architecture is {processor}"))
         look.append(f"docker image inspect -f '{{{{.Architecture}}}}' {shlex.quote(task.image)}")
     if trouble.kind in ("log-permission-denied", "log-read-only", "log-file-missing"):
         mount = mount_with(task, trouble.subject)
@@ -218,7 +224,7 @@ def _kill_events_command(task: TaskContext) -> str:
     return f"docker events --since 1h --until 0s -f event=kill -f {task.container_filter}"
 
 
-# -- Explains a task that the Swarm has stopped because its health check failed.
+# -- Health checks
 #
 # The wordings are those of moby daemon/health.go, of runc, and of the shells, curl and wget.
 
@@ -349,7 +355,7 @@ def _not_ready(task: TaskContext, output: str, result: str) -> Explanation:
 
 
 def _address_mismatch(task: TaskContext, output: str) -> str:
-    """Return how the program's sockets miss the address that the check asks; "" if they do not."""
+    """Describe the program's sockets if none is on the health check's address; otherwise ""."""
     host, _, port = task.report.health_address.rpartition(":")
     listeners = task.report.listeners
     if not port or not listeners or (output and not re.search("(?i)refused|connect", output)):
@@ -391,10 +397,7 @@ def _log_evidence(task: TaskContext) -> str:
     return f"the program's log shows that {trouble.text}" if trouble else ""
 
 
-# -- Says what the Swarm's specs know of a name or an address that a task's program does not reach.
-
-UNRESOLVED = "log-name-unresolved"
-_NOT_CONNECTED = ("log-connection-refused", "log-connection-timeout")
+# -- Unreachable peers
 
 
 def with_peer_details(task: TaskContext, found: Explanation) -> Explanation:

@@ -1,4 +1,8 @@
-"""Says why one task was rejected, has failed or has ended, and what mends it."""
+"""Explains why a single task was rejected, has failed or has ended, and how to fix it.
+
+This module recognises the errors of pulling the image and of creating, attaching and starting the
+container. mounts.py recognises those of its mounts, and exits.py explains a program that has run.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def explain_failed_task(failed: FailedTask) -> Explanation:
 
 
 def _with_odd_variables(task: TaskContext, found: Explanation) -> Explanation:
-    """Add the variables that may have made the program fail; the likeliest one to the cause."""
+    """Add suspicious variables to the evidence, and the most likely culprit to the cause."""
     odd = list(odd_variables(task.template.environment, task.template.mounted_paths))
     if not odd or not found.kind.startswith(("exit-", "log-", "health-check-failed")):
         return found
@@ -104,7 +108,7 @@ def _explain_unknown(task: TaskContext) -> Explanation:
     )
 
 
-# -- Explains a task whose container could not be created or started, for its settings or its node.
+# -- Creating and starting the container
 #
 # The wordings are those of moby daemon/{create,start,daemon_unix,oci_linux}.go, daemon/logger/ and
 # daemon/pkg/oci/caps/, swarmkit's template/, containerd's runtime, and runc's libcontainer/.
@@ -294,7 +298,7 @@ SETTING_ERRORS = (
     ),
 )
 
-#: No container would start on such a node, or none of this image.
+#: With these errors, the node cannot start any container, or any container of this image.
 NODE_ERRORS = (
     KnownError(
         "node-fault",
@@ -326,7 +330,7 @@ NODE_ERRORS = (
 )
 
 
-# -- Explains a task whose node could not pull its image.
+# -- Pulling the image
 #
 # Up to Engine 29 such a task says only "No such image", and the pull's error is in the node's log.
 # Later Engines make it the task's error (moby daemon/cluster/executor/container/controller.go). The
@@ -351,7 +355,7 @@ _LOGIN_REFUSED = (
 _LOGIN_WANTED = r"(?i)unauthorized|\bdenied\b|forbidden|authentication required|insufficient_scope"
 _MAY_NOT_EXIST = "repository does not exist"
 
-# The registry was not asked, or what it has sent was of no use.
+# The registry was not reached, or its answer could not be used.
 _TRANSFER_ERRORS = (
     KnownError(
         "pull-no-space",
@@ -363,7 +367,7 @@ _TRANSFER_ERRORS = (
         "pull-rate-limit",
         r"toomanyrequests|Too Many Requests|rate limit",
         "$node cannot pull $image: it has reached the rate limit of $registry",
-        "the limit ends by itself; it is higher with a login, which `docker service update "
+        "the limit is reset after a while; it is higher with a login, which `docker service update "
         "--with-registry-auth` passes to the nodes",
     ),
     KnownError(
@@ -574,7 +578,7 @@ def _registry(image: str) -> str:
     return host if slash and is_host and host not in _DOCKER_HUB_HOSTS else DOCKER_HUB
 
 
-# -- Explains a task that could not be attached to its networks, or get its ports on the host.
+# -- Networks and ports
 #
 # The wordings are those of moby daemon/libnetwork/ (ipamapi, portallocator, drivers/bridge,
 # drivers/overlay) and daemon/cluster/executor/container/adapter.go.
@@ -726,7 +730,7 @@ def _explain_network(task: TaskContext) -> Explanation | None:
 
 
 def _with_port_holder(task: TaskContext, found: Explanation) -> Explanation:
-    """Name the holder. Only the owner knows which of the two is to have the port."""
+    """Name what uses the port. Only the user knows which of the two should keep it."""
     if not task.report.port_holders:
         return found
     holder = task.report.port_holders[0]

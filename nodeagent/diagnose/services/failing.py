@@ -1,4 +1,8 @@
-"""Decides which services are not as their spec wants them, and why. All of it is pure."""
+"""Decides which services do not run as their specs require, and why.
+
+It works on a snapshot of the Swarm, and has no side effects. scheduler.py explains pending tasks,
+and failed_task.py explains why a single task has ended.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,9 @@ _ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that 
 
 
 def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[ServiceFailure]:
-    """Return the failures of the named services, of which the state has all tasks.
+    """Return the failures of the named services, whose tasks must all be in `state`.
 
-    The lasting ones come first, then by severity, and causes before their effects.
+    Persistent failures come first. They are sorted by severity, and causes before their effects.
     """
     swarm = SwarmIndex(state)
     failures = []
@@ -81,7 +85,7 @@ def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[Servi
 
 
 def _explain_service(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
-    """Return the lasting failures of a service, or else one that is transient, if it has any."""
+    """Return the persistent failures of a service, or else its first transient failure."""
     failures = [
         *_explain_restarts(swarm, service),
         *_explain_abandoned_slots(swarm, service),
@@ -96,7 +100,7 @@ def _explain_service(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFa
 
 
 def _explain_tasks_not_running(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
-    """Return the failures of the tasks that are on their way to running."""
+    """Return the failures of the tasks that have not reached the state `running` yet."""
     lasting = []
     transient = []
     explained_pending = set()
@@ -163,16 +167,15 @@ def _symptom(swarm: SwarmIndex, service: SwarmService) -> str:
     return hang if running >= wanted else f"{hang}, and {count}"
 
 
-# -- Explains tasks that keep ending, and those that are not replaced.
+# -- Restarts
 #
-# The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go. Why a
-# single task has ended is left to failed_task/.
+# The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go.
 
 
 def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas whose tasks end and are restarted, one for each kind."""
     looping: list[SwarmTask] = []
-    doubtful: list[SwarmTask] = []
+    isolated: list[SwarmTask] = []
     for slot in swarm.slots_of(service):
         ended = unresolved_failures(service, slot, swarm.now)
         if not ended:
@@ -182,10 +185,10 @@ def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceF
             is_loop = len(ended) > 2 and any(task.node_id == successor.node_id for task in ended)
         else:
             is_loop = len(ended) > 1 or service.template.restart_delay_s >= LONG_DELAY_S
-        (looping if is_loop else doubtful).extend(ended)
-    failures = _explain_tasks(swarm, service, looping or doubtful, "has tasks that keep ending")
+        (looping if is_loop else isolated).extend(ended)
+    failures = _explain_tasks(swarm, service, looping or isolated, "has tasks that keep ending")
     if not service.ports:
-        failures = _without_completed_work(service, failures, looping or doubtful)
+        failures = _without_completed_work(service, failures, looping or isolated)
     if not looping:
         symptom = "has a task that has just ended"
         return [replace(each, symptom=symptom, is_transient=True) for each in failures]
@@ -199,9 +202,9 @@ def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceF
 def _without_completed_work(
     service: SwarmService, failures: Sequence[ServiceFailure], tasks: Sequence[SwarmTask]
 ) -> list[ServiceFailure]:
-    """Leave out a program that works and then exits with 0; warn of one that does so at once.
+    """Ignore a program that works and then exits with 0, and warn if it exits immediately.
 
-    The state `complete` does not tell: a container that was stopped as unhealthy may have it too.
+    The state `complete` is not enough: a container that was stopped as unhealthy can have it too.
     """
     limit_s = service.template.restart_delay_s + SHORT_RUN_S
     has_worked = any(task.lifetime_s > limit_s for task in tasks)
@@ -267,7 +270,7 @@ def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> Servic
 
 
 def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[SwarmTask]:
-    """Leave out the history that stays of a replica after scaling down, or of a drained node."""
+    """Return the last task of each empty slot, except those left by scaling down or a drain."""
     if service.template.restart_condition == "any" and not service.template.max_restarts:
         return []
     last_tasks = []
@@ -294,7 +297,7 @@ def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> 
 def _explain_completed(
     swarm: SwarmIndex, service: SwarmService, tasks: Sequence[SwarmTask]
 ) -> ServiceFailure:
-    """Only a published port shows that its program is not meant to run once."""
+    """Without a published port, the program may be meant to run only once."""
     nodes = sorted({swarm.node_of(task).name for task in tasks})
     has_run_long = any(task.lifetime_s > STABLE_S for task in tasks)
     severity: Severity = "warn" if has_run_long or service.replicas > 1 else "info"
@@ -324,7 +327,7 @@ def _explain_tasks(
 ) -> list[ServiceFailure]:
     """Return one failure for each kind of reason for which these tasks have ended.
 
-    Each node's newest task stands for it; one that the node has reported on is preferred.
+    For each node, the newest task with a report is explained, or else the newest task.
     """
     reports, log_lines = swarm.state.reports, swarm.state.log_lines
     by_node = {}
@@ -368,7 +371,7 @@ def _merge_nodes(failures: Iterable[ServiceFailure]) -> list[ServiceFailure]:
             nodes |= dict.fromkeys(failure.explanation.nodes)
             commands |= dict.fromkeys(failure.explanation.fix)
         others = [node for node in nodes if node not in first.nodes]
-        # The service is updated once, after all nodes have been mended.
+        # The service is updated once, after all nodes have been repaired.
         repairs = [fix for fix in commands if not fix.updates_service]
         updates = [fix for fix in first.fix if fix.updates_service]
         explanation = replace(
@@ -381,7 +384,7 @@ def _merge_nodes(failures: Iterable[ServiceFailure]) -> list[ServiceFailure]:
     return merged
 
 
-# -- Explains updates that are paused or were rolled back (swarmkit updater.go).
+# -- Paused updates and rollbacks (swarmkit updater.go)
 
 ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs
 _NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
@@ -403,7 +406,7 @@ def _explain_paused_update(
             replace(
                 failure,
                 symptom=f"{symptom}, and {failure.symptom}",
-                explanation=_with_way_out(swarm, service, failure.explanation, has_old_tasks),
+                explanation=_with_end_of_pause(swarm, service, failure.explanation, has_old_tasks),
             )
             for failure in lasting
         ]
@@ -418,7 +421,7 @@ def _explain_paused_update(
     has_recovered = not failures and any(
         swarm.is_running(task) and service.is_current(task) for task in swarm.tasks_of(service)
     )
-    explanation = _with_way_out(swarm, service, found[0].explanation, has_old_tasks)
+    explanation = _with_end_of_pause(swarm, service, found[0].explanation, has_old_tasks)
     if has_recovered:
         advice = f"a later task of the new spec runs; the fix resumes the {action}"
         explanation = replace(
@@ -429,10 +432,10 @@ def _explain_paused_update(
     return [replace(found[0], explanation=explanation, severity="warn")]
 
 
-def _with_way_out(
+def _with_end_of_pause(
     swarm: SwarmIndex, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
-    """Have the fix end the pause: any update resumes, even one that changes nothing."""
+    """Make sure that the fix ends the pause. Any update does, even if it changes nothing."""
     if not explanation.fix and can_roll_back(swarm, service):
         return replace(explanation, fix=(rollback_command(service.name),))
     if explanation.fix and has_old_tasks:
@@ -458,12 +461,12 @@ def _explain_rollback(swarm: SwarmIndex, service: SwarmService) -> list[ServiceF
     ]
     failures = []
     for failure in found:
-        # The spec that has failed is gone, so no update of the present one mends it.
+        # The spec that has failed is gone, so updating the current spec would not help.
         explanation = failure.explanation
         updates = [fix for fix in explanation.fix if fix.updates_service]
         evidence = (
             *explanation.evidence,
-            "the update has to be deployed again once that is mended",
+            "the update has to be deployed again once that is fixed",
             *(f"with that update: {command}" for command in updates),
         )
         fix = tuple(command for command in explanation.fix if command not in updates)
@@ -478,7 +481,7 @@ def _without_history(service: SwarmService, kind: str, symptom: str) -> ServiceF
     return ServiceFailure(service=service.name, symptom=symptom, explanation=explanation)
 
 
-# -- Explains tasks that neither run nor end: without addresses, or slow on their node.
+# -- Tasks that are slow to start
 
 ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader
 ACCEPT_S = 120.0  # for a step that takes a node no time, and for an old task to stop
@@ -490,7 +493,7 @@ RESERVED_ADDRESSES = 3  # of a subnet: the network's own, the gateway's, and the
 def _explain_waiting_task(
     swarm: SwarmIndex, service: SwarmService, task: SwarmTask
 ) -> tuple[Explanation, float]:
-    """Return what a task waits for, and for how many seconds in its state that is no fault."""
+    """Return what a task waits for, and for how many seconds that wait is normal."""
     if task.state == "new":
         return _explain_new_task(swarm, service), ALLOCATE_S
     node = swarm.node_of(task)
@@ -607,7 +610,7 @@ def _count_addresses(network: JsonObject) -> int:
 
 
 def _holders(swarm: SwarmIndex, network: JsonObject) -> Counter[str]:
-    """Return how many of a network's addresses each service has, and how many the nodes have."""
+    """Return how many of a network's addresses are used by each service, and by the nodes."""
     holders: Counter[str] = Counter()
     node_ids = set()
     for service in swarm.services.values():
@@ -621,13 +624,15 @@ def _holders(swarm: SwarmIndex, network: JsonObject) -> Counter[str]:
     return +holders
 
 
-# -- Reduces the explanations of failing services to what workers may know: codes, names and counts.
-#
-# A manager's agent gets them from the verb `explain-failures`, and writes them to Consul.
+# -- The record for workers
 
 
 def answer(request_text: str) -> str:
-    """Return the `FailureRecord` for an `ExplanationRequest`, both as JSON; raises ValueError."""
+    """Return the `FailureRecord` for an `ExplanationRequest`, both as JSON; raises ValueError.
+
+    This is the command `explain-failures`. A manager's agent writes its result to Consul, so it
+    contains only what workers may know: reason codes, names and counts.
+    """
     request = json_records.load(ExplanationRequest, request_text)
     services = {service.name: service for service in map(SwarmService, request.state.services)}
     listed = []

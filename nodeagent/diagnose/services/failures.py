@@ -1,4 +1,4 @@
-"""What is said about a failing service, and the commands that its advice is made of."""
+"""The types that describe a failing service, and the commands that its fixes consist of."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FailedTask:
 
 @frozen_dataclass(kw_only=True)
 class Explanation:
-    """Why tasks do not run, and what to do. Workers get only its kind and its names."""
+    """Why tasks do not run, and what to do. Workers receive only the kind and the names."""
 
     kind: str  # a stable name, such as `bind-source-missing`
     cause: str  # a sentence without a full stop, which names the nodes
@@ -46,7 +46,7 @@ class Explanation:
 
 @frozen_dataclass(kw_only=True)
 class ServiceFailure:
-    """A service that is not as its spec wants it."""
+    """A service that does not run as its spec requires."""
 
     service: str  # its name
     symptom: str  # to follow "service NAME": `runs 0 of 2 tasks`

@@ -193,7 +193,7 @@ def _tasks_from_gossip(
         except HostError:
             continue
         services = nested_object(details, "Services")
-        for name in filter(None, services):  # under "" are the containers that are no tasks
+        for name in filter(None, services):  # under "" are the containers that are not tasks
             for task in services[name].get("Tasks") or ():
                 yield RunningContainer(
                     name=name,

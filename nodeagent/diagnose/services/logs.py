@@ -1,8 +1,8 @@
-"""Recognises the kind of trouble that a program's last log lines show.
+"""Recognises errors in a program's log lines, and the hosts and ports that they refer to.
 
-What is returned goes to every node, so it has at most a path, a host or a port from a line. The
-wordings are those of the C library's strerror and gai_strerror, of runc's standard_init_linux.go,
-and of the common shells, language runtimes and database clients.
+The results are sent to every node, so they contain at most a path, a host or a port from a line.
+The patterns are the messages of the C library's strerror and gai_strerror, of runc's
+standard_init_linux.go, and of the common shells, language runtimes and database clients.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _PATTERNS = (
     LogPattern(
         "program-wrong-format",
         r"(?i)exec format error|cannot execute binary file",
-        "$subject is built for another processor, or is a script without a #! line",
+        "$subject is built for another architecture, or is a script without a #! line",
         _PATH,
         "the program",
     ),
@@ -275,7 +275,7 @@ def _subject(known: LogPattern, line: str) -> str:
     return ""
 
 
-# -- Finds hosts, ports and repeated trouble in log lines. This part is pure.
+# -- Hosts, ports and repeated errors
 
 MAX_PARSED_LENGTH = 1000
 MIN_REPEATS = 3

@@ -1,4 +1,4 @@
-"""Explains a task by its bind mounts, volumes, secrets and configs."""
+"""Explains failures that concern a task's bind mounts, volumes, secrets and configs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
 from nodeagent.shared.fixes import loses_data
 
-# -- Explains a task whose bind mounts, volumes, secrets or configs could not be set up.
+# -- Mounts that could not be set up
 #
 # The wordings are those of moby daemon/cluster/executor/container/validate.go, daemon/volume/,
 # daemon/container_operations_unix.go and daemon/oci_linux.go, and of runc's rootfs_linux.go.
@@ -259,7 +259,7 @@ def _missing_source(task: TaskContext, source: str) -> Explanation:
 def _target_of(task: TaskContext, source: str) -> str | None:
     """Return where the spec mounts this path; None if it does not.
 
-    The error is the node's word. Only a path that the owner has written goes into a command.
+    The error comes from the node and is not trusted, so only a path from the spec is advised.
     """
     for mount in task.template.mounts:
         written = (mount.driver_options.get("device") or mount.source).rstrip("/")
@@ -280,7 +280,7 @@ def _is_data_directory(source: str, target: str) -> bool:
     return suffix in ("", ".d") or suffix != PurePosixPath(target).suffix
 
 
-# -- Adds to an explanation what is known about the mounts, secrets and configs that it concerns.
+# -- Details for other failures
 
 FULL_PERCENT = 98
 
@@ -429,7 +429,7 @@ def _with_new_owner(task: TaskContext, found: Explanation, file: FileReference) 
     return replace(found, fix=remedy.fix, evidence=(*found.evidence, *remedy.notes))
 
 
-# -- Explains a volume that a node has with other options than the service's spec.
+# -- Volumes with outdated options
 #
 # The Engine ignores the options of a mount whose volume exists (moby
 # daemon/volume/service/store.go).

@@ -33,7 +33,7 @@ class PeerResolver:
 
     services: Sequence[SwarmService]
     network_ids: set[str]  # the client's
-    own: SwarmService  # the client's; an empty one for a container that is no task
+    own: SwarmService  # the client's; an empty one for a container that is not a task
 
     def shares_network(self, peer: SwarmService) -> bool:
         return any(network.network_id in self.network_ids for network in peer.networks)

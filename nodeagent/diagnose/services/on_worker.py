@@ -1,6 +1,7 @@
-"""Says on a worker what the servers' record means, and explains the tasks that have failed there.
+"""Explains on a worker the failures that the servers have listed in Consul.
 
-The record has only a reason code. The details are in the worker's own container and journal.
+Their record contains only a reason code. For a task that failed on this worker, the details are
+taken from its container and from the Engine's journal.
 """
 
 from __future__ import annotations

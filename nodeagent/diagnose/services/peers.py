@@ -1,7 +1,7 @@
-"""Tries whether a running container reaches a peer now, and finds out why not.
+"""Tests whether a running container can reach a peer now, and finds out why not.
 
-Only names of the cluster and names without a dot are resolved, and only the addresses of the
-cluster's tasks and containers are connected to.
+It resolves only the cluster's names and names without a dot, and connects only to the addresses of
+the cluster's tasks and containers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from nodeagent.shared.disruption import local_mounts
 LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
 NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")
 NEW_S = 15.0  # a stack's services are created one after another
-MAX_TRIED_PEERS = 4
+MAX_TESTED_PEERS = 4
 
 
 class Client:
@@ -133,7 +133,7 @@ def explain(client: Client, endpoint: Endpoint, *, is_ongoing: bool) -> Trouble 
             host = addresses[0]
         elif addresses is None and not _do_specs_have_all_names(client):
             return None
-        elif trouble := _explain_name(client, host, is_tried=addresses is not None):
+        elif trouble := _explain_name(client, host, is_tested=addresses is not None):
             return trouble
     peer = client.find_peer(host)
     if not peer or not port:
@@ -156,12 +156,12 @@ def explain_setting(client: Client, endpoint: Endpoint) -> Trouble | None:
     if outcome not in ("no-shared-network", "similar-name"):
         return None
     if _resolve_as_container(client.context, client.container, host):
-        return None  # a container that is no task, or a machine in the search domain
-    return _explain_name(client, host, is_tried=False)
+        return None  # a container that is not a task, or a machine in the search domain
+    return _explain_name(client, host, is_tested=False)
 
 
 def _explain_other_network(client: Client, peer: str, network: str, port: int) -> Trouble | None:
-    """It is not tried: the packet would leave the node, and may reach a stranger's machine."""
+    """It is not tested: the packet would leave the node, and may reach a stranger's machine."""
     if port >= FIRST_EPHEMERAL_PORT:
         return None
     return {**_trouble(client, "other-network", peer), "detail": network, "is_inferred": True}
@@ -173,7 +173,7 @@ def _explain_old_address(client: Client, endpoint: Endpoint) -> Trouble | None:
     if not network or port >= FIRST_EPHEMERAL_PORT:  # that is the far end of a client's connection
         return None
     answer = _connect_as_container(client.context, client.container, host, port or 1)
-    if answer in ("connected", "refused"):  # a container that is no task
+    if answer in ("connected", "refused"):  # a container that is not a task
         return None
     own = client.resolver.own.template
     is_fixed = any(host in each for each in (*client.container.environment, *own.arguments))
@@ -213,8 +213,8 @@ def _trouble(client: Client, kind: str, peer: str) -> Trouble:
     }
 
 
-def _explain_name(client: Client, host: str, *, is_tried: bool) -> Trouble | None:
-    """Return why a name does not resolve; None if, untried, it should."""
+def _explain_name(client: Client, host: str, *, is_tested: bool) -> Trouble | None:
+    """Return why a name does not resolve; None if it should, and was not tested."""
     outcome, service, _ = client.resolver.look_up(host)
     peer = client.find_peer(host)
     if peer and peer != client.container.name and not client.shares_network(peer):
@@ -225,12 +225,12 @@ def _explain_name(client: Client, host: str, *, is_tried: bool) -> Trouble | Non
     if service is None:
         others = [each.name for each in client.inventory.services if each != client.resolver.own]
         neighbours = ", ".join(list(filter(client.shares_network, others))[:8])
-        # A container that is no task may have this name on the client's node.
+        # A container that is not a task may have this name on the client's node.
         return {"kind": outcome, "detail": neighbours, "is_inferred": not client.container.pid}
     if outcome != "resolves":
         return {**_trouble(client, outcome, service.name), "is_new": False}
     is_remote = not any(each.pid for each in client.containers_of(peer))
-    return _trouble(client, "name-not-spread", peer) if is_tried and is_remote else None
+    return _trouble(client, "name-not-spread", peer) if is_tested and is_remote else None
 
 
 def _network_to_join(client: Client, peer: str) -> str:
@@ -302,7 +302,7 @@ def explain_localhost(client: Client, port: int) -> Trouble | None:
     for position, peer in enumerate(others):
         targets = target_ports(client.service(peer.name))
         has_port = bool(peer.pid) and _explain_listeners(client, peer, port) is None
-        if not peer.pid and position < MAX_TRIED_PEERS:
+        if not peer.pid and position < MAX_TESTED_PEERS:
             has_port = _connect(client, peer, port)[1] == "connected"
         if port in targets or (
             client.shares_network(peer.name) and (has_port or port in targets.values())
@@ -319,7 +319,7 @@ def has_no_route_out(client: Client) -> bool:
     return is_internal and not client.resolver.own.allocated_ports
 
 
-# -- Resolves a name and connects as a container does. Callers choose what may be tried.
+# -- Tests in the container's network namespace
 
 TIMEOUT_S = 3.0
 NOT_FOUND = 2  # getent(1)
@@ -341,7 +341,7 @@ except OSError:
 def _resolve_as_container(
     context: Context, container: RunningContainer, name: str
 ) -> list[str] | None:
-    """Return a name's addresses in a container on this node; None if that cannot be tried."""
+    """Return a name's addresses in a container on this node; None if that cannot be tested."""
     if not container.pid:
         return None
     try:
@@ -358,7 +358,7 @@ def _resolve_as_container(
 def _connect_as_container(
     context: Context, container: RunningContainer, address: str, port: int
 ) -> str:
-    """Return connected, refused or unreachable; "" if it cannot be tried."""
+    """Return connected, refused or unreachable; "" if it cannot be tested."""
     if not container.pid:
         return ""
     python = (sys.executable, "-I", "-S", "-c", _CONNECT_SCRIPT, address, str(port))

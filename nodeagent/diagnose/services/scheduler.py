@@ -1,4 +1,4 @@
-"""Explains why the scheduler finds no node for a task, or a global service has no node."""
+"""Explains why the scheduler finds no node for a task, or why a global service has no tasks."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ Refusals = dict[str, list[Obstacle]]  # by the node's id
 def explain_pending_task(
     swarm: SwarmIndex, service: SwarmService, slot: Sequence[SwarmTask], task: SwarmTask
 ) -> tuple[Explanation, float]:
-    """Return why a task is pending, and for how many seconds of its life that is no fault."""
+    """Return why a task is pending, and for how many seconds that is normal."""
     nodes = [swarm.node_of(task)] if task.node_id else swarm.nodes
     refusals = _apply_filters(swarm, service, nodes, lambda _: True)
     if not all(refusals.values()) or not refusals:
@@ -129,7 +129,7 @@ def _apply_filters(
     nodes: Sequence[SwarmNode],
     counts: Callable[[SwarmTask], bool],
 ) -> Refusals:
-    """Return each node's obstacles, as they would be if it had only the tasks that `counts`."""
+    """Return each node's obstacles, considering only the tasks for which `counts` is true."""
     return {
         node.id: _find_obstacles(swarm, service, node, list(filter(counts, swarm.tasks_on(node))))
         for node in nodes
@@ -225,7 +225,7 @@ def _is_drain_move(swarm: SwarmIndex, task: SwarmTask, predecessors: Sequence[Sw
     )
 
 
-# -- Applies the filters of swarmkit's manager/scheduler/filter.go to one node.
+# -- The scheduler's filters (swarmkit manager/scheduler/filter.go)
 #
 # The scheduler only counts the nodes that each filter refuses, and stops at a node's first filter.
 # Reservations, replicas and their limits are the owner's decisions, so no fix changes them.
@@ -237,7 +237,7 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # all that the schedule
 def _find_obstacles(
     swarm: SwarmIndex, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> list[Obstacle]:
-    """Return all that keeps a task of the service off a node which has the tasks `neighbours`."""
+    """Return everything that keeps the service off a node that runs the tasks `neighbours`."""
     return [
         *_unmet_constraints(swarm, service, node),
         *_check_platform(service, node),
@@ -443,7 +443,7 @@ def _check_resources(
         )
 
 
-# -- Says which placement constraints a node does not meet, and what it has instead.
+# -- Placement constraints
 #
 # There is no fix: only the owner knows whether the constraint, a label or the set of nodes is
 # wrong.

@@ -1,4 +1,4 @@
-"""What all explanations of a failed task need: its settings, its node, and the common remedies."""
+"""The values that explanations read from a failed task, and the fixes that they share."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ class TaskContext:
         if self.template.restart_condition == "none" or self.template.max_restarts:
             note = "its restart policy lets the Swarm give up, so the fix starts the tasks again"
             if self.service.running_tasks:
-                note += ", also those that run"
+                note += ", including those that are running"
             return Advice((repair, update_command(self.service_name, "--force")), (note,))
         if self.service.update_state == "paused":
             # Any update resumes a paused one, and this one leaves up-to-date tasks alone.
@@ -195,7 +195,7 @@ def _settings(template: TaskTemplate) -> JsonObject:
 
 
 def _without_empty_values(value: Any) -> Any:
-    """Return None for a value that says nothing, since clients differ in what they leave out."""
+    """Return None for an empty value, since clients differ in what they leave out."""
     if isinstance(value, dict):
         members = {key: _without_empty_values(member) for key, member in value.items()}
         value = {key: member for key, member in members.items() if member is not None}
@@ -210,7 +210,7 @@ def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str)
 
 
 def can_roll_back(swarm: SwarmIndex, service: SwarmService) -> bool:
-    """Whether a recent update has brought the failure, and the spec before is not known to fail."""
+    """Whether a recent update caused the failure, and the previous spec is not known to fail."""
     previous = service.previous_template
     if not previous or service.is_rolled_back:
         return False

@@ -1,4 +1,4 @@
-"""The verb `diagnose SERVICE` on a server: adds what the nodes of the service's tasks find."""
+"""For `diagnose SERVICE` on a server: asks the nodes of the service's tasks for their findings."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def _services_by_node(host: Host, names: Collection[str]) -> dict[str, set[str]]
 def _results(
     node: str, answer: NodeDiagnosis, services: set[str], checks: Mapping[str, Check]
 ) -> Iterator[Result]:
-    """Yield a node's findings about services that it runs, but for those that a server judges."""
+    """Yield a node's findings about services that it runs, except those that a server checks."""
     results = [
         Result(checks[each.id], each.status, _finding(node, each, services), safe_line(each.reason))
         for each in answer.findings
@@ -161,7 +161,7 @@ def ask(host: Host, keys: KvKeys, nodes: Collection[str]) -> dict[str, NodeDiagn
             answer = NodeDiagnosis.parse(entries.get(keys.diagnosis(node), ABSENT).value)
             request_key = keys.diagnosis_request(node)
             is_new = answer.request_index >= requests.get(request_key, ABSENT).index
-            # An agent that is still at a request before the last one has died.
+            # An agent that is still working on an even older request has died.
             has_last = answer.request_index == earlier.get(request_key, ABSENT).index > 0
             is_busy = has_last and not answer.is_done
             if (is_new or is_busy) and not answers.get(node, NodeDiagnosis()).is_done:

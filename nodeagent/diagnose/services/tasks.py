@@ -1,7 +1,8 @@
-"""The check `use.tasks`: that services are as their specs want them, and the facts that it needs.
+"""The checks `use.tasks` and `use.replaced`: whether services run as their specs require.
 
-A manager reads the Swarm, and any other node the servers' record. failing.py is imported only if
-there is a service to explain.
+A manager reads the Swarm, and any other node reads the servers' record in Consul.
+docs/service-failures.md describes both. failing.py is imported only if a service has to be
+explained.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may neve
 MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
 OWN_TASKS_TIMEOUT_S = 1.5
 REPLACED_WITHIN_S = 3600.0
-FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
+FAILED_WITHIN_S = 120.0  # a task that failed earlier is no longer relevant
 TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
 # moby/swarmkit agent/exec/controller.go, `Do`
 _TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
@@ -157,10 +158,7 @@ def _parse_failure(data: JsonObject) -> ServiceFailure:
     return json_records.from_json(ServiceFailure, data | {"explanation": explanation})
 
 
-# -- Facts about the Swarm's services: a manager reads the Swarm, any other node the servers'
-# record.
-#
-# docs/service-failures.md describes how the two get their knowledge.
+# -- Facts
 
 
 def list_services(context: Context) -> list[SwarmService] | None:
@@ -251,7 +249,7 @@ def _known(
 def _replaced_tasks(swarm: SwarmListing, since: float) -> dict[str, list[str]]:
     """Return, by the service's id, the nodes of the tasks that were recently taken from them.
 
-    The Swarm records no reason. A task that has neither ended by itself nor was outdated by an
+    The Swarm records no reason. A task that has neither ended on its own nor been replaced by an
     update has lost its node, which was down or drained.
     """
     by_id = {service.id: service for service in swarm.services}
@@ -419,7 +417,7 @@ MISSING_TASKS = FactSource("meant.tasks", _unreported_failures)
 SOURCES: tuple[FactSource[Any], ...] = (SERVICES, MISSING_TASKS)
 
 
-# -- Reads the last log lines of failed tasks, which `diagnose` shows as evidence.
+# -- Logs of failed tasks
 
 
 def _task_logs(

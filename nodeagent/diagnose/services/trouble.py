@@ -53,7 +53,7 @@ def is_thorough(context: Context) -> bool:
 
 
 class Wording(NamedTuple):
-    """The words for a kind of trouble, with the fields of `_fields`."""
+    """The words for a kind of trouble, with the fields from connections.py."""
 
     cause: str  # follows the client's name
     advice: str = ""
@@ -76,7 +76,7 @@ WORDINGS = {
         "have it use that peer's address in a network that both share, or attach it to {detail}",
     ),
     "similar-name": Wording(
-        "asks for {host}, which is no name in its networks: it may mean {peer}", _NAMES
+        "asks for {host}, which is not a name in its networks: it may mean {peer}", _NAMES
     ),
     "unknown-name": Wording(
         "asks for {host}, but no service has that name or alias",
@@ -120,7 +120,7 @@ WORDINGS = {
     ),
     "old-address": Wording(
         "asks {endpoint}, an old address that no task in {detail} has any more",
-        "it has resolved a name only once: restart it, or let it resolve the name anew",
+        "it has resolved a name only once: restart it, or let it resolve the name again",
     ),
     "fixed-address": Wording(
         "asks {endpoint}, an address that no task in {detail} has",
@@ -164,11 +164,11 @@ WORDINGS = {
     ),
     "socket-not-mounted": Wording(
         "wants the Docker socket at {path}, which is not mounted there",
-        "a bind mount of /var/run/docker.sock mends it, and gives it full control of the node",
+        "a bind mount of /var/run/docker.sock fixes that, but gives it full control of the node",
     ),
     "socket-denied": Wording(
         "is denied permission for the Docker socket {path}: it {detail}",
-        "adding the socket's group to it mends that, and gives it full control of the node",
+        "adding the socket's group to it fixes that, but gives it full control of the node",
     ),
     "denied": Wording(
         "is denied permission for {path}: {detail}",

@@ -1,4 +1,4 @@
-"""Finds the variables in a service's spec that cannot be what was meant. It never quotes values."""
+"""Finds environment variables of a service that look like mistakes. It never quotes values."""
 
 from __future__ import annotations
 

@@ -344,7 +344,7 @@ def test_an_oom_kill_is_put_down_to_the_memory_limit_or_else_to_the_node() -> No
     ("line", "words"),
     [
         ("exec /e.sh: no such file or directory", "interpreter of /e.sh"),
-        ("exec /app: exec format error", "/app is built for another processor"),
+        ("exec /app: exec format error", "/app is built for another architecture"),
         ("env: can't execute 'bash\r': No such file or directory", "a script has Windows"),
         ("/e.sh: line 3: node: not found", "program node does not"),
         ("/e.sh: line 3: can't create /data/x: Permission denied", "permission for /data/x"),
