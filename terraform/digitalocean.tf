@@ -59,7 +59,7 @@ resource "digitalocean_firewall" "cluster" {
   tags = [digitalocean_tag.cluster.id]
 
   dynamic "inbound_rule" {
-    for_each = ["22", "80"]
+    for_each = ["22", "80", "443"]
     content {
       protocol         = "tcp"
       port_range       = inbound_rule.value

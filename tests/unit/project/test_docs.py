@@ -155,6 +155,16 @@ def test_every_example_of_a_list_of_machines_is_valid(example: str, tmp_path: Pa
     assert cli.main(["validate", "--machines", str(tmp_path / "list")]) == 0
 
 
+def test_the_firewalls_at_digitalocean_open_the_production_examples_ports() -> None:
+    example = yaml.safe_load((PROJECT / "examples/production/cluster.yaml").read_text("utf-8"))
+    needed = {"22", *map(str, example["ports"]["public"])}
+    inbound = pages.printed("digitalocean.md", "firewall create").partition("--outbound-rules")[0]
+    assert set(re.findall(r"protocol:tcp,ports:(\w+),address:0\.0\.0\.0/0", inbound)) == needed
+    terraform = (PROJECT / "terraform/digitalocean.tf").read_text("utf-8")
+    [public] = re.findall(r'for_each = (\["22".*\])', terraform)
+    assert set(ast.literal_eval(public)) == needed
+
+
 def test_every_page_is_in_the_sites_navigation() -> None:
     listed = {name for _, code in fences("{toctree}") for name in code.splitlines()}
     assert {page.stem for page in pages.DOCS.glob("*.md")} - listed == {"index"}
