@@ -1,1 +1,1 @@
-"""The first program: what runs as root on every node, for as long as the node does."""
+"""The agent: the program that runs as root on every node, for as long as the node is up."""

@@ -37,7 +37,7 @@ class FileListener(Protocol):
 
 
 def _artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
-    """Return the paths at which this node may have the file with this SHA-256."""
+    """Return the paths where this node may store the file with this SHA-256."""
     backups = []
     with contextlib.suppress(HostError):
         names = files.names(paths.BACKUPS)
@@ -62,9 +62,9 @@ class ArtifactServer:
         self._listen(self._server_address())
 
     def before_first_round(self, spec: Spec, host: Host) -> None:
-        """Listen already: a new cluster's other machines wait for the program from this one."""
+        """Start listening early: a new cluster's other machines download the program from here."""
         if spec.is_server:
-            with contextlib.suppress(HostError):  # the step `identity` says why
+            with contextlib.suppress(HostError):  # the step `identity` reports why
                 self._listen(node_address(spec, host))
 
     def _listen(self, address: str) -> None:
@@ -82,7 +82,7 @@ class ArtifactServer:
         try:
             record = identity.IdentityRecord.parse(self.files.read(paths.IDENTITY) or "{}")
         except (HostError, ValueError, TypeError, KeyError):
-            return ""  # there is no record yet, or the step `identity` says what is wrong
+            return ""  # there is no record yet, or it is invalid, which `identity` reports
         return record.address if record.role == "server" else ""
 
 

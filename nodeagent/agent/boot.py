@@ -6,12 +6,11 @@ happened to a machine while it was off:
 - Its disk is a copy of another machine's. Then all state that identifies the original in its
   cluster is moved to a quarantine directory, and kept there. Otherwise both machines would claim to
   be the same node.
-- It has another address. A worker's Engine stores the old one in its Swarm state and would go on
-  using it, so the new one is written there. A manager's state is left as it is: the manager
-  stops by itself when its address is gone, and the step `swarm` has it join again when the others
-  can spare it.
+- It has another address. A worker's Engine stores the old one in its Swarm state and would keep
+  using it, so the new one is written there. A manager's state is left unchanged: the manager stops
+  when its address is gone, and the step `swarm` makes it rejoin when the others can spare it.
 
-An ordinary boot does not get here: see `ordinary_boot.py`.
+An ordinary boot skips this module: see `ordinary_boot.py`.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ log = logging.getLogger(__name__)
 # state, so the state stays on its file system, where a rename is atomic.
 QUARANTINE_DIRECTORY_NAME = "nodeagent-aside"
 
-# What is quarantined, in this order. The identity record comes last, so that the next run completes
-# one that was killed. The Engine's networks, images, volumes and containers are the owner's, and
-# stay.
+# What is quarantined, in this order. The identity record comes last, so that the next run can
+# finish an interrupted quarantine. The Engine's networks, images, volumes and containers are the
+# owner's, and stay.
 _IN_STATE = (  # below paths.STATE
     paths.CONSUL_CONFIG.parent,
     paths.CONSUL_DATA,
@@ -76,8 +75,8 @@ class BootState:
     """The state of a machine before its daemons start."""
 
     machine: identity.IdentityState
-    data_root: Path  # the Engine's
-    moves: tuple[MoveFile, ...]  # they quarantine its state, if the disk was copied
+    data_root: Path  # the Engine's data directory
+    moves: tuple[MoveFile, ...]  # the moves that quarantine its state if the disk was copied
     swarm: str | None  # the Engine's docker-state.json; None: it is in no native Swarm
     is_manager: bool  # of that Swarm
     disk_problem: Plan | None = None  # why the Engine's data may not be here
@@ -124,7 +123,7 @@ def diff(spec: NodeSpec, state: BootState) -> Plan:
         is_copied = machine.copied_from(spec) is not None
         recorded = IdentityRecord.parse(machine.recorded or "")
     except (ValueError, TypeError, KeyError):
-        # There is no record yet, or it cannot be read: the agent's step `identity` says which.
+        # There is no record yet, or it cannot be read: the agent's step `identity` reports which.
         return done("no record says which machine this state belongs to")
     if not machine.has_machine_id:
         return done("this machine has no name yet")
@@ -158,12 +157,12 @@ STEP = Step("before-daemons", requires=(), observe=observe, diff=diff)
 
 
 def prepare(written_spec: Spec, host: Host) -> None:
-    """Run the step until it is done; raises HostError if it cannot be.
+    """Run the step until it is done; raises HostError if it cannot finish.
 
-    A paused node is left as it is, unless the pause came with another machine's disk. This never
+    A paused node is left unchanged, unless the pause came with another machine's disk. This never
     takes the agent's lock, because the agent may be waiting for this to finish.
     """
-    spec = NodeSpec(written_spec)  # only its address is needed here, and only if it can be had
+    spec = NodeSpec(written_spec)  # only the address is needed here, and it is optional
     paused = pause.read(host.files)
     if paused:
         machine = identity.observe_without_daemons(spec, host)

@@ -68,7 +68,7 @@ CLUSTER_FILES = (
     paths.ADOPTED,
 )
 
-# What the System Engine runs for a cluster.
+# The containers that the System Engine runs for a cluster.
 _CONTAINERS = (
     consul_config.CONTAINER,
     classic_swarm.JOIN_CONTAINER,
@@ -88,13 +88,13 @@ class DepartureState:
 
     node: str  # its name in the cluster
     identity: str | None  # the text of identity.json; None: it is in no cluster
-    role: str  # server | worker: what it has been in its cluster
+    role: str  # server | worker: its recorded role in the cluster
     agent: Unit
     new_name: str = ""  # of a worker whose machine was renamed
     now_s: float = 0.0  # since 1970
 
     swarm: SwarmInfo | None = None  # None: the Engine does not answer
-    nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
+    nodes: tuple[SwarmNode, ...] | None = None  # None: not a manager, or no quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
     has_tasks: bool = False  # according to its own Engine
     local_data: Sequence[LocalData] = ()  # on a worker, as a server has last published it
@@ -112,10 +112,10 @@ class DepartureState:
     alive: tuple[str, ...] = ()  # Consul's servers that answer; only for a server
     entries: Entries | None = None  # None: no leader, or it does not know our token
     machine: str = ""  # this node's id in Consul, if a server can move its tasks
-    services: tuple[str, ...] = ()  # ids of what this node has registered in Consul
+    services: tuple[str, ...] = ()  # the ids of this node's services in Consul
 
     consul_data: tuple[str, ...] = ()  # names in Consul's data directory
-    cluster_files: tuple[str, ...] = ()  # those of CLUSTER_FILES that are there
+    cluster_files: tuple[str, ...] = ()  # the CLUSTER_FILES that exist
     secrets: ServerSecrets | None = field(default=None, repr=False)  # only for a server
     secrets_problem: str = ""  # why the secrets of a server cannot be read
     secrets_copies: tuple[str, ...] = ()  # file names of saved earlier versions of secrets.json
@@ -374,7 +374,7 @@ def can_demote(state: DepartureState) -> bool:
 
 
 def _managers(state: DepartureState) -> Voters:
-    """This node is listed by its name in the cluster, and answers: its Engine gave the list."""
+    """Return the managers. This node is listed by its cluster name, and counts as reachable."""
     own = state.own_swarm_node
     nodes = [
         replace(node, name=state.node, is_reachable=True) if node == own else node
@@ -402,7 +402,7 @@ def start_system_engine(state: DepartureState) -> Plan | None:
 def start_consul(state: DepartureState, hint: str = "") -> Plan | None:
     """Start Consul and wait for a leader, without which the other nodes cannot be informed.
 
-    `hint` is appended to the waiting message, and says how to continue without Consul.
+    `hint` is appended to the waiting message, and explains how to continue without Consul.
     """
     if not state.has_consul:
         return None
@@ -427,10 +427,9 @@ def deregister_services(state: DepartureState) -> Plan | None:
 
 
 def leave_consul(state: DepartureState) -> Plan | None:
-    """Have Consul leave its cluster and stop, so that the other nodes do not count it as failed.
+    """Make Consul leave its cluster and stop, so that the other nodes do not count it as failed.
 
-    Consul exits by itself when it has left, so restarts of its container or unit are disabled
-    first.
+    Consul exits once it has left, so restarts of its container or unit are disabled first.
     """
     if not state.has_consul:
         return None

@@ -31,11 +31,11 @@ from nodeagent.spec.spec import Spec
 
 log = logging.getLogger(__name__)
 
-UFW_CONF = Path("/etc/ufw/ufw.conf")  # says whether ufw is on
-UFW_USER_RULES = Path("/etc/ufw/user.rules")  # what the owner, or an image, has allowed
+UFW_CONF = Path("/etc/ufw/ufw.conf")  # contains ufw's on/off switch
+UFW_USER_RULES = Path("/etc/ufw/user.rules")  # the owner's or the image's rules
 ADDED_RULES = paths.STATE / "ufw-rules"  # the rules that nodeagent has added, one per line
 
-# docs/security.md says what each port is for. Those of both kinds of Swarm are opened.
+# docs/security.md describes each port. The ports of both kinds of Swarm are opened.
 TCP_PORTS = (
     port_numbers.ENGINE_PORT,
     port_numbers.SWARM_MANAGER_PORT,
@@ -63,7 +63,7 @@ def _port_with_offset(node: Spec, port: int) -> int:
 def changes_to_open(node: Spec, host: Host) -> list[Change]:
     """Return the changes that let other nodes reach a new node, before it first starts.
 
-    There are none if ufw is off, if it already allows Consul's gossip, or if the node has no
+    There are no changes if ufw is off, if it already allows Consul's gossip, or if the node has no
     cluster address yet, which the agent then reports.
     """
     settings = host.files.read(UFW_CONF) or ""
@@ -71,7 +71,8 @@ def changes_to_open(node: Spec, host: Host) -> list[Change]:
     if not is_on or host.files.exists(paths.IDENTITY):
         return []
     owners_rules = host.files.read(UFW_USER_RULES) or ""
-    # Rules for the Swarm's ports say nothing: their owner may never have heard of Consul.
+    # Rules for the Swarm's ports prove nothing: the owner may not know that Consul needs ports,
+    # too.
     gossip_port = _port_with_offset(node, port_numbers.CONSUL_GOSSIP_PORT)
     allows_gossip = re.search(rf"\b{gossip_port}\b", owners_rules)
     # If there is a record, an earlier run was killed after adding some rules. ufw adds no rule
@@ -102,7 +103,7 @@ def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[
     subnet = subnet_containing(address, interfaces)
     servers = [IPv4Network(entry) for entry in node.join if IPV4.fullmatch(entry)]
     own_networks = [subnet]
-    with contextlib.suppress(ValueError):  # it names no network
+    with contextlib.suppress(ValueError):  # `address` is not a network
         own_networks.append(IPv4Network(node.address, strict=False))
     widest = min(own_networks, key=lambda network: network.prefixlen)
     if widest.prefixlen == 32 or not all(server.subnet_of(widest) for server in servers):
@@ -138,7 +139,7 @@ def changes_to_close(host: Host) -> list[Change]:
 
 @frozen_dataclass
 class ChangeUfw:
-    """Run ufw once. It may fail: the node then waits for others, and `diagnose` says why."""
+    """Run one ufw command. If it fails, the node waits for others, and `diagnose` explains why."""
 
     rule: str  # in ufw's syntax, such as `allow proto esp from 10.10.0.0/16`
 

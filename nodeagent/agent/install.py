@@ -1,7 +1,12 @@
 """Installs the program with its units and the spec, and enables the agent at boot.
 
-`install` validates its input, gets the remaining changes from `plan`, and applies them. There are
-none on a node that is up to date, and after a kill the next run applies the rest.
+`install` validates its input, gets the remaining changes from `plan`, and applies them. An
+up-to-date node needs no changes, and after a kill the next run applies the rest.
+
+The program is installed in the form in which it is running (`running_program`): a release file is
+unpacked below /opt/nodeagent, and a virtual environment or a checkout stays where it is. Either
+way, /opt/nodeagent/nodeagent is a small script that starts it. `host_firewall.py` has the changes
+to ufw.
 """
 
 from __future__ import annotations
@@ -48,7 +53,8 @@ BOOT_UNIT_LINKS = {
     name: paths.UNITS / "multi-user.target.wants" / name
     for name in (paths.IDENTITY_UNIT, paths.AGENT_UNIT)
 }
-#: What every agent loads. If it compiled these itself, it would keep megabytes of that work.
+#: The packages that every agent imports. Compiling them in the agent would permanently cost it
+#: megabytes of memory.
 AGENT_PACKAGES = (
     *(f"nodeagent/{layer}" for layer in ("agent", "shared", "spec", "machine")),
     *("certifi", "consul", "dns", "docker", "idna", "requests", "urllib3"),
@@ -68,9 +74,10 @@ def install(
     Without a spec, only the program is brought up to date. Without `start`, or without a service
     manager (in a chroot, for an image), the agent is enabled and not started.
 
-    Before anything is changed, it raises SpecError when the spec or the secrets are wrong,
-    UsageError when there is no spec to say which role the secrets are for, and RefusedError when a
-    newer nodeagent has run on this machine or when a server's keys would be left on a worker.
+    Before anything is changed, it raises SpecError when the spec or the secrets are invalid,
+    UsageError when there is no spec to determine which role the secrets are for, and RefusedError
+    when a newer nodeagent has run on this machine or when a server's keys would be left on a
+    worker.
     """
     identity_record = host.files.read(paths.IDENTITY)
     _refuse_older_program(identity_record)
@@ -123,14 +130,14 @@ def _refuse_older_program(identity_record: str | None) -> None:
     except identity.NewerStateError as error:
         raise RefusedError(f"{error}: {identity.FIX_FOR_NEWER_STATE}") from error
     except (ValueError, TypeError, KeyError):
-        pass  # there is none yet, or the agent says what is wrong with it
+        pass  # there is no record yet, or it is invalid, which the agent reports
 
 
 def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) -> None:
     """Raise RefusedError when this machine is to be a worker and has a server's keys.
 
-    If the record says that it was a server until now, the agent removes them. Without a record,
-    they may be the last copy of the cluster's key.
+    If the record says that the machine was a server until now, the agent removes the keys. Without
+    a record, they may be the last copy of the cluster's key.
     """
     secrets_text = host.files.read(paths.SECRETS) or ""
     if node.role != "worker" or not cluster_secrets.has_cluster_key(secrets_text):
@@ -162,7 +169,7 @@ def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
     installed_text = host.files.read(paths.SECRETS) or ""
     try:
         installed = cluster_secrets.parse(installed_text, str(paths.SECRETS), node.role, host.pki)
-    except SpecError:  # there are none, or none that are of any use
+    except SpecError:  # no usable secrets are installed
         return cluster_secrets.dump(new)
     if _is_newer(installed, new):
         log.warning(
@@ -212,7 +219,8 @@ def plan(
     if desired_spec is not None and not host.files.exists(spec_directory):
         changes.append(MakePrivateDirectory(spec_directory))
     changes += _replace_keeping_original(host, paths.SECRETS, desired_secrets)
-    # The spec last: an agent that finds one begins to work, and needs the secrets then.
+    # The spec comes last: an agent starts working as soon as it finds one, and then needs the
+    # secrets.
     if desired_spec is not None:
         changes += _replace_keeping_original(host, paths.SPEC, Secret(desired_spec))
 
@@ -237,8 +245,8 @@ def plan(
 def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
     """Record a new node's port offset, and write Consul's drop-ins together with its new unit.
 
-    systemd has to read them in the same reload: what the new unit denies to a running Consul, only
-    a restart gives back.
+    systemd has to read them in the same reload: once the new unit has denied a running Consul
+    access to an address, only a restart restores that access.
     """
     text = desired_spec or host.files.read(paths.SPEC)
     try:
@@ -251,7 +259,7 @@ def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
         file = paths.CONSUL_OFFSET_FILE
         yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
     drop_ins = [consul_config.drop_in_change(node, consul_config.observe_metadata_access(host))]
-    with contextlib.suppress(HostError):  # the agent says what is wrong with the Engine's program
+    with contextlib.suppress(HostError):  # the agent reports what is wrong with dockerd
         drop_ins.append(consul_binary.drop_in_change(node, host))
     yield from filter(None, drop_ins)
 
@@ -259,7 +267,8 @@ def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
 def repair_changes(host: Host, program: ProgramLocation | None = None) -> tuple[Change, ...]:
     """Return the changes that restore installed files which somebody has since changed.
 
-    There are none if the running program is not the installed one, whose files it cannot know.
+    There are no changes unless the running program is the installed one, because it cannot know
+    another release's files.
     """
     program = program or running_program()
     is_installed = program.source == program.target and program.target.is_relative_to(LIBRARY)
@@ -278,10 +287,10 @@ def _is_agent_active(host: Host) -> bool:
 
 
 def _data_files(host: Host) -> Iterator[Change]:
-    """Write the units, and the shells' completions and the manual page.
+    """Yield the changes that write the units, the shell completions and the manual page.
 
     A shell's completions are written only if the directory for them exists, as it does where the
-    shell is installed. A checkout has none before a release is built from it.
+    shell is installed. A checkout contains no completions until a release is built from it.
     """
     data = resources.files("nodeagent") / "data"
     unit_files = (data / "systemd").iterdir()
@@ -314,7 +323,7 @@ def _replace_keeping_original(host: Host, path: Path, new: Secret | None) -> lis
 
 @frozen_dataclass
 class MakePrivateDirectory:
-    """Make a directory that only root can access; an existing one stays as it is."""
+    """Create a directory that only root can access; an existing directory is left unchanged."""
 
     path: Path
 
@@ -329,8 +338,8 @@ class MakePrivateDirectory:
 class StartAgent:
     """Start the agent, or restart it so that it runs the new program.
 
-    The start is not waited for: at a first boot cloud-init runs this command, and systemd can hold
-    back the agent's start until cloud-init has ended.
+    This does not wait for the start: at a first boot cloud-init runs this command, and systemd can
+    hold back the agent's start until cloud-init has ended.
     """
 
     def __str__(self) -> str:
@@ -340,30 +349,26 @@ class StartAgent:
         host.systemd.restart_no_block(paths.AGENT_UNIT)
 
 
-# -- Copies the program to /opt/nodeagent, writes its launcher, and removes older releases.
-#
-# The program is installed in the form in which it is running (`running_program`): a release's file
-# is unpacked below /opt/nodeagent, and a virtual environment or a checkout stays where it is.
-# Either way, /opt/nodeagent/nodeagent is a small script that starts it.
+# -- The program's files
 
 LIBRARY = paths.PROGRAM / "lib"  # releases, each unpacked in a directory of its own
 
 
 @frozen_dataclass
 class ProgramLocation:
-    """Where the running nodeagent is, and where the installed one is to run from."""
+    """The location of the running nodeagent, and the location that it runs from once installed."""
 
     python: str  # the interpreter's path
-    source: Path  # the directory that has the package `nodeagent`
+    source: Path  # the directory that contains the package `nodeagent`
     target: Path  # likewise once it is installed; equal to `source` if it is not copied
-    is_self_contained: bool  # `source` has all that the program imports, as in a release
+    is_self_contained: bool  # `source` contains all dependencies, as in a release
     file: Path | None = None  # the release's file, if it runs from one
 
     @property
     def launcher(self) -> str:
         """Return the script that starts the installed program."""
-        # -I: what is imported depends neither on the environment nor on the current directory.
-        # -S: nor on this machine's site-packages, if the program brings all it needs.
+        # -I: imports depend neither on the environment nor on the current directory.
+        # -S: a self-contained program also ignores this machine's site-packages.
         flags = "-IS" if self.is_self_contained else "-I"
         return (
             f"#!{self.python} {flags}\n"
@@ -377,7 +382,7 @@ class ProgramLocation:
     def required_directories(self) -> list[Path]:
         """Return the directories without which the installed program would not start.
 
-        Those that nobody would remove, such as /usr, are left out.
+        Directories that nobody would remove, such as /usr, are left out.
         """
         used = [Path(self.python).parent.parent]  # the virtual environment, if there is one
         if not self.is_self_contained:
@@ -430,7 +435,7 @@ def _program_files(host: Host, program: ProgramLocation) -> Iterator[Change]:
         yield from _keep_release(program.file, host)
     old_launcher = host.files.read(paths.LAUNCHER)
     if old_launcher != program.launcher:
-        # Before the launcher is replaced, because it says which release is the present one.
+        # This precedes the new launcher, because the old launcher identifies the current release.
         text_with_kept_releases = f"{old_launcher} {program.target}/"
         for name in host.files.names(LIBRARY):
             if name.startswith("."):  # one of shiv's locks
@@ -461,7 +466,7 @@ def _keep_release(file: Path, host: Host) -> list[Change]:
 
 @frozen_dataclass
 class CopyProgram:
-    """Copy a release to where the installed program runs from, readable by everybody."""
+    """Copy a release to its installed location, and make it readable by all users."""
 
     source: Path
     target: Path
@@ -475,7 +480,7 @@ class CopyProgram:
 
 @frozen_dataclass
 class KeepRelease:
-    """Keep a copy of a release's file where the servers give it to new machines."""
+    """Store a copy of the release file in the directory that servers serve to new machines."""
 
     file: Path
     sha256: str

@@ -59,7 +59,7 @@ _LEAVE_SWARM = LeaveSwarm("this node leaves its cluster")
 
 @frozen_dataclass
 class LeavingRecord:
-    """The key `nodes/NODE/leaving` in Consul, which records how far this node has left."""
+    """The key `nodes/NODE/leaving` in Consul, which records the progress of leaving."""
 
     key: str
     index: int  # the key's ModifyIndex, for compare-and-set
@@ -117,7 +117,7 @@ def _block_on(objection: Objection) -> Plan:
 def _move_tasks(
     spec: NodeSpec, state: DepartureState, attempt: str, *, is_forced: bool
 ) -> Plan | None:
-    """Have the servers move this node's tasks to others while it is still a regular member."""
+    """Ask the servers to move this node's tasks away while it is still a regular member."""
     if not state.machine:
         return None
     keys = KvKeys(spec.key_prefix)
@@ -152,7 +152,7 @@ def _stop_agent(state: DepartureState) -> Plan | None:
 
 
 def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
-    """Drain, demote, leave; None once this Engine is in no Swarm."""
+    """Drain and demote this node, and leave the Swarm; None once the Engine has left."""
     if state.swarm is None:
         if without_quorum:
             return None
@@ -257,7 +257,7 @@ def _forget_cluster(state: DepartureState) -> Plan:
 
 
 def _read_leaving_record(spec: NodeSpec, state: DepartureState) -> LeavingRecord:
-    """Read this node's record; one about an earlier Swarm id of this Engine counts as empty."""
+    """Read this node's record; a record for an earlier Swarm id counts as empty."""
     keys = KvKeys(spec.key_prefix)
     key = keys.leaving(state.node)
     entry = state.entry(key)

@@ -1,13 +1,13 @@
 """The agent's loop: run a cycle, report the node's state, and sleep until the next round.
 
-`Loop.run` is the whole of it. Each round reads the spec again, runs one cycle over all steps
+`Loop.run` is the entry point. Each round reads the spec again, runs one cycle over all steps
 (`agent/converge/cycle.py`), and reports the result to systemd, the status file, Prometheus and
-Consul. How long it then sleeps depends on the node's state; a thread of `wakeups.py` ends the
-sleep when there is an event. The verbs `apply` and `leave` run the same loop, until the node is
-ready.
+Consul. How long it then sleeps depends on the node's state; a thread of `wakeups.py` ends the sleep
+when there is an event. The commands `apply` and `leave` run the same loop, until the node is ready.
 
 A full round runs all steps. Between two of them there may be partial rounds, which run only the
-steps that are not done, and those that an event concerns. They never postpone a full round.
+steps that are not done, and the steps that an event affects. Partial rounds never postpone a full
+round.
 
 systemd's watchdog (`WatchdogSec=60`) is fed only from this loop and what it calls, where every call
 to an outside system has a timeout. So a loop that hangs is killed and restarted.
@@ -47,7 +47,7 @@ WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
 RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
 
 
-#: Is called after each round, with the last valid spec. A HostError is logged, and stops nothing.
+#: Called after each round, with the last valid spec. A HostError is logged and otherwise ignored.
 AfterRound = Callable[[NodeSpec, Cycle], None]
 
 
@@ -63,10 +63,10 @@ class CachedCycle:
     cycle: Cycle = Cycle(())
     full_round_ended: float = 0.0
     full_round_due: float = 0.0  # if nothing is pending
-    woken_steps: frozenset[str] = frozenset()  # events since that cycle concern them
+    woken_steps: frozenset[str] = frozenset()  # the steps affected by events since that cycle
 
     def results(self, spec: NodeSpec, now: float) -> dict[str, StepResult]:
-        """Return the results that still hold; none if the next round has to be a full one."""
+        """Return the results that are still valid; empty if a full round is due."""
         if spec != self.spec or self._is_full_round_due(now):
             return {}
         # Workers cannot join before a server has run `access`, and a server that is still booting
@@ -85,7 +85,7 @@ class CachedCycle:
 
 @dataclass
 class Loop:
-    """Converges this node, again and again."""
+    """The loop that keeps this node converged to its spec."""
 
     host: Host
     steps: Sequence[AnyStep]
@@ -112,10 +112,10 @@ class Loop:
         self._reports = HealthReports(self.host)
 
     def run(self, until: Callable[[Cycle], bool], deadline_s: float | None = None) -> Cycle:
-        """Cycle until `until` says so, or until `deadline_s` has passed; return the last cycle.
+        """Run rounds until `until` returns True or `deadline_s` has passed; return the last cycle.
 
-        Raises SpecError if the spec is wrong to begin with. One that becomes wrong later blocks
-        the node and changes nothing.
+        Raises SpecError if the spec is invalid at the start. A spec that becomes invalid later
+        blocks the node and changes nothing.
         """
         spec = spec_module.load(self.spec_path, Spec)
         self._announce_start(spec)
@@ -154,7 +154,7 @@ class Loop:
                 self._expire_woken_steps()
 
     def _expire_woken_steps(self) -> None:
-        """Have the next round run the steps that the events concern, even if they are done."""
+        """Make the next round run the steps that the events affect, even if they are done."""
         steps = self.wakeups.take_steps()
         if steps is None:
             self._cached = CachedCycle()
@@ -162,7 +162,7 @@ class Loop:
             self._cached = replace(self._cached, woken_steps=steps)
 
     def _announce_start(self, spec: Spec) -> None:
-        """Replace the last agent's status, and notify systemd that the loop runs."""
+        """Replace the previous agent's status, and notify systemd that the loop is running."""
         self.status.about = {
             "cluster": spec.cluster,
             "role": spec.role,
@@ -192,7 +192,7 @@ class Loop:
                 log.debug("%s", error)
 
     def _schedule_round(self, cycle: Cycle, unchanged_s: float) -> float:
-        """Return how long to sleep before the next round; after a full one, set the next's time."""
+        """Return how long to sleep until the next round; also schedule the next full round."""
         now = self.host.clock.monotonic()
         jitter = self.jitter(0.8, 1.2)
         if not cycle.is_partial:
@@ -207,7 +207,7 @@ class Loop:
     def _diagnose_if_stuck(self, cycle: Cycle, unchanged_s: float) -> str:
         """Return the cause that `diagnose` finds on a node that makes no progress; else "".
 
-        It runs only once in STUCK_S, because it starts a process each time.
+        It runs at most once every STUCK_S, because each run starts a process.
         """
         is_unchanged = unchanged_s >= STUCK_S
         is_stuck = is_unchanged and not cycle.is_ready and not cycle.paused
@@ -296,8 +296,8 @@ class Loop:
             self._cached = replace(self._cached, cycle=cycle, woken_steps=frozenset())
         else:
             self._cached = CachedCycle(spec, cycle, full_round_ended=ended)
-        # The next round takes as long, unless changes were made in this one, or the next is the
-        # first that leaves steps out.
+        # The next round should take as long as this one, unless this round made changes or the next
+        # round is the first to skip steps.
         has_cacheable_steps = any(map(_is_cacheable, cycle.results))
         is_next_shorter = not cached and has_cacheable_steps
         is_like_next = not cycle.made_changes and not is_next_shorter
@@ -350,10 +350,10 @@ class Loop:
 def local_loop(
     spec_path: Path, listener: Listener | None = None, steps: Sequence[AnyStep] = STEPS
 ) -> Loop:
-    """Return the loop on this machine; with a node's steps, it also handles a change of role.
+    """Return the loop on this machine; with the default steps, it also handles role changes.
 
-    The agent writes its status to a file. A verb such as `apply` has a `listener` instead, which is
-    called whenever the status changes.
+    The agent writes its status to a file. A command such as `apply` has a `listener` instead, which
+    is called whenever the status changes.
     """
     host = local_host.local_host()
     status_file = StatusFile(
@@ -367,7 +367,7 @@ def local_loop(
     return Loop(host, steps, status_file, spec_path, may_change_role=steps is STEPS)
 
 
-# -- How long the agent sleeps between two rounds, and when the next one has to be a full round.
+# -- Intervals between rounds
 
 IDLE_INTERVAL_S = 30.0  # between full rounds when nothing is pending
 
@@ -376,8 +376,8 @@ IDLE_INTERVAL_S = 30.0  # between full rounds when nothing is pending
 BACKOFF_FACTOR = 0.05
 MIN_RETRY_S = 0.05
 MAX_RETRY_S = 5.0
-# The interval is at least three times as long as a round, because what the node waits for may need
-# the same processor.
+# The interval is at least three times as long as a round, because whatever the node is waiting for
+# may need the same CPU.
 IDLE_FACTOR = 3
 
 
@@ -386,12 +386,12 @@ def _is_cacheable(result: StepResult) -> bool:
 
 
 def _is_at_rest(cycle: Cycle) -> bool:
-    """Whether the node is ready, and at most awaits another node's answer."""
+    """Whether the node is ready, and is at most waiting for another node's answer."""
     return cycle.is_ready and all(result.poll_s for result in cycle.results if result.is_pending)
 
 
 def _poll_interval_s(cycle: Cycle) -> float:
-    """Return the time before which none of the unfinished steps needs another round."""
+    """Return the shortest poll interval that any unfinished step has requested."""
     not_held = [result for result in cycle.results if result.state != "held"]
     unfinished = [result for result in not_held if not _is_cacheable(result)]
     return min((result.poll_s for result in unfinished), default=0.0)
@@ -403,21 +403,21 @@ def _retry_interval_s(waited_s: float, round_s: float) -> float:
     return min(interval_s, MAX_RETRY_S)
 
 
-# -- Runs the verb `diagnose` in a process of its own, when the node makes no progress.
+# -- Diagnosis of a stuck node
 
-STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
+STUCK_S = 120.0  # `diagnose` runs after this long without progress, then at this interval
 TIMEOUT_S = 30  # below the watchdog's 60 s
 
 
 def find_cause_when_stuck() -> str:
-    """Run `diagnose`, and return its verdict in one line if something is broken.
+    """Run `diagnose` in a separate process, and return its verdict if something is broken.
 
-    Returns "" if nothing is broken, if the fault is the agent's own (its status shows that
-    already) or a service's (which keeps no node from becoming ready), or if there is no answer
-    within TIMEOUT_S.
+    The verdict is one line. Returns "" if nothing is broken, if the fault is the agent's own (its
+    status shows that already) or a service's (which keeps no node from becoming ready), or if there
+    is no answer within TIMEOUT_S.
 
     The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
-    read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
+    read-only disk and no firewall. So systemd-run starts the command outside the sandbox.
     """
     script = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
     command = subprocesses.systemd_run_command(

@@ -2,7 +2,7 @@
 
 The Engine, Consul and the agent all wait for that check, and loading the spec and the steps for it
 takes most of its time. So this module imports neither. It never decides that a disk is a copy: any
-difference or doubt is left to `IdentityRecord.is_same_machine`.
+difference or unclear case is left to `IdentityRecord.is_same_machine`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def is_as_recorded(files: Files, network: Network) -> bool:
-    """Whether this machine has all the ids that identity.json records, and still its address."""
+    """Whether this machine still has all the ids and the address that identity.json records."""
 
     def read(path: Path) -> str:
         return (files.read(path) or "").strip()

@@ -1,7 +1,8 @@
-"""Assembles the agent: the loop (loop.py), and all that it does other than its steps.
+"""Starts the agent: the loop (loop.py), and all background work besides its steps.
 
-That is the boot's timeline, configuration snapshots, backups, the artifact server, the diagnosis of
-a stuck node, answers to other commands, and the containers' services in Consul.
+That work is the boot timeline, configuration snapshots, backups, the artifact server, the diagnosis
+of a stuck node, the sockets that other commands query, and the registration of containers in
+Consul.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from nodeagent.machine.provider import TerminationNoticePoller
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# The background threads start this late at most, to leave the processor to a node that is booting.
+# The longest delay before the background threads start. It leaves the CPU to a booting node.
 HEAD_START_S = 5.0
 
 
 def run(loop: Loop, node_spec: Spec) -> None:
-    """Run the loop and all else until the process ends; raises HostError if another agent runs."""
+    """Run the agent until the process ends; raises HostError if another agent is running."""
     loop.diagnose = agent_loop.find_cause_when_stuck
     host = loop.host
     with host.files.try_lock(paths.AGENT_LOCK) as is_ours:
@@ -151,14 +152,11 @@ def _start_when_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
     return check_cycle
 
 
-# -- Starts the job that records this node's baseline (diagnose/baseline/), about once an hour.
-#
-# It is a separate job because the agent's sandbox cannot read the firewall, and the agent's memory
-# is to stay small.
+# -- Baseline snapshots
 
 READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
 MIN_INTERVAL_S = 300.0
-MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of processor time
+MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of CPU time
 #: Files in which the agent can see a change itself. Containers that start or stop change the
 #: mounts.
 WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
@@ -171,7 +169,11 @@ RECORD_BASELINE = StartTransientUnit(
 
 
 class BaselineTimer:
-    """Starts the job each hour while the node is ready, and sooner after a watched file changed."""
+    """Starts a snapshot every hour while the node is ready, or sooner if a watched file changes.
+
+    The job records this node's baseline (diagnose/baseline/). It is a separate process because the
+    agent's sandbox cannot read the firewall, and to keep the agent's memory use low.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host

@@ -30,18 +30,20 @@ if TYPE_CHECKING:
     from nodeagent.machine.protocols import Clock, Files
 
 
-# -- Writes the node's status to /run/nodeagent/status.json while the agent works.
-#
-# The agent itself never reads the file: what it does follows from what it observes.
+# -- The status file
 
 log = logging.getLogger(__name__)
 
-Listener = Callable[[Status, float], None]  # gets the body, and s since the agent began
+# Receives the body, and the seconds since the agent began.
+Listener = Callable[[Status, float], None]
 
 
 @dataclass
 class StatusFile:
-    """Writes /run/nodeagent/status.json after each change. No decision depends on the file."""
+    """Writes /run/nodeagent/status.json after each change.
+
+    The agent never reads the file: its decisions depend only on what it observes.
+    """
 
     files: Files | None  # None: nothing is written, because only the running agent may
     clock: Clock
@@ -181,27 +183,30 @@ def _node_state_name(cycle: Cycle) -> str:
     return "waiting"
 
 
-# -- Reports the node's health after each round: to Consul's TTL checks, and for Prometheus.
+# -- Health reports
 
-REPEAT_S = 15.0  # after which an unchanged report is sent again; half the loop's longest sleep
+REPEAT_S = 15.0  # an unchanged report is repeated after this; half the loop's longest sleep
 
 
 @dataclass
 class _LastReport:
-    """What was reported last, and when. Its age shows the reader whether the agent runs."""
+    """The last report and its time. Its age tells the reader whether the agent is running."""
 
     content: object = None
     sent_at: float = 0.0  # by the monotonic clock
 
     def is_due(self, content: object, now: float, cycle: Cycle) -> bool:
-        """Whether to report. Repeating a report is left to full rounds, which are never far."""
+        """Whether to report. Only full rounds, which are frequent, repeat an unchanged report."""
         is_old = now - self.sent_at > REPEAT_S
         return content != self.content or (is_old and not cycle.is_partial)
 
 
 @dataclass
 class HealthReports:
-    """Reports when something has changed, and else every REPEAT_S. Failures are only logged."""
+    """Reports the node's health to Consul's TTL checks and to Prometheus.
+
+    It reports when something has changed, and otherwise every REPEAT_S. Failures are only logged.
+    """
 
     host: Host
     _to_consul: _LastReport = field(default_factory=_LastReport)
@@ -270,10 +275,10 @@ def _node_health(cycle: Cycle) -> Health:
 
 
 def catalogue_status_line(cycle: Cycle) -> str:
-    """Return the node's state without the errors and the values of its spec that a step quotes.
+    """Return the node's status line without any errors or spec values that a step quotes.
 
-    Every worker can read this line in Consul's catalogue. A step that waits says for what, and
-    quotes another program only after a colon.
+    Every worker can read this line in Consul's catalogue. A waiting step describes what it waits
+    for, and quotes another program only after a colon.
     """
     worst = cycle.worst_result
     if worst is None:
@@ -285,11 +290,7 @@ def catalogue_status_line(cycle: Cycle) -> str:
     return pause + describe_step(worst.name, worst.state, detail)
 
 
-# -- Writes this node's Prometheus metrics to a file for node_exporter's textfile collector.
-#
-# The file is in the directory that Debian's prometheus-node-exporter reads, if that is installed.
-# The agent listens on no port for metrics. When the agent stops, the file stays as it was: the
-# exporter's own metric node_textfile_mtime_seconds shows its age.
+# -- Prometheus metrics
 
 NODE_STATES = ("ready", "waiting", "blocked", "paused")
 CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}
@@ -299,9 +300,13 @@ Sample = tuple[Labels, float]
 
 
 def _publish_metrics(host: Host, about: Labels, status: Status) -> None:
-    """Write the file, or nothing where no exporter is installed; raises HostError.
+    """Write the metrics file, unless no exporter is installed; raises HostError.
 
     `about` and `status` are a StatusFile's `about` and `body`.
+
+    The file is for the textfile collector of Debian's prometheus-node-exporter; the agent opens no
+    port for metrics. When the agent stops, the file remains, and the exporter's own metric
+    node_textfile_mtime_seconds shows its age.
     """
     if not host.files.exists(paths.METRICS.parent):
         return
@@ -309,7 +314,7 @@ def _publish_metrics(host: Host, about: Labels, status: Status) -> None:
     for name, path in CERTIFICATES.items():
         pem = host.files.read(path)
         if pem:
-            certificate = host.pki.certificates(pem)[0]  # the file has one, and its key
+            certificate = host.pki.certificates(pem)[0]  # the file contains one, and its key
             expiry_times[name] = certificate.not_after
     text = render(about, status, expiry_times)
     summary = BackupSummary.parse(host.files.read(paths.BACKUP_SUMMARY)) or BackupSummary()
@@ -360,7 +365,7 @@ def render(about: Labels, status: Status, expiry_times: Mapping[str, float]) -> 
 
 
 def render_backups(summary: BackupSummary, report: VolumeReport, now: float) -> str:
-    """Return the metrics of the cluster's backups, and of those of this node's volumes."""
+    """Return the metrics for the cluster backups and for this node's volume backups."""
     sent: list[Sample] = [({}, summary.sent_at)] if summary.sent_at else []
     volumes = [({"volume": each.name}, each) for each in report.volumes if each.is_active]
     overdue = report.overdue(summary.every_s, now)

@@ -1,7 +1,7 @@
 """Every step of a node, in the order in which the agent runs them.
 
-Each cycle begins at the top. A step runs once all steps that it `requires` are done, and those have
-to be listed above it. docs/how-it-works.md says in one line what each step ensures.
+Each cycle begins at the top. A step runs once all steps that it `requires` are done, which have to
+be listed above it. docs/how-it-works.md describes in one line what each step ensures.
 """
 
 from nodeagent.agent.classic import port, signing
@@ -56,5 +56,5 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     room.STEP,
     names.STEP,  # last, so that a lookup that times out delays no other step
 )
-# `identity` stops only daemons that run on the wrong state, and that must not wait for anything.
+# `identity` is not guarded: it only stops daemons that run on the wrong state, which must not wait.
 STEPS: tuple[AnyStep, ...] = (identity.STEP, *map(guarded, _LATER_STEPS))

@@ -1,7 +1,7 @@
 """Observes the steps without changing anything, for `diagnose` and `plan`.
 
-The running agent does this when these verbs ask it on its sockets. If it does not answer, they do
-it in their own process.
+The running agent does this when these commands query its sockets. If it does not answer, they do it
+in their own process.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from nodeagent.spec.spec import NodeSpec
 
 def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     """Return a node's steps, or only the step `role` while a change of role is pending."""
-    with contextlib.suppress(HostError):  # the step `identity` says what is wrong
+    with contextlib.suppress(HostError):  # the step `identity` reports the error
         present_role = recorded_role(host.files.read(paths.IDENTITY))
         if present_role not in ("", spec.role):
             from nodeagent.agent.role import ROLE_STEP
@@ -42,7 +42,7 @@ def observe_step_states(report: StepCallback) -> None:
     """Observe each step in this process, which may be the agent's, and report its state.
 
     The first result may be for `install`, which is not one of the agent's steps: it reports that
-    files which that verb wrote have been changed.
+    installed files have been changed.
     """
     from nodeagent.agent import install
 

@@ -1,12 +1,12 @@
-"""Records where the time of each boot went, until the node was ready for the first time.
+"""Records how the time of each boot was spent, until the node first became ready.
 
 The loop calls `Timeline` when a round begins, for each result of a step, and when the round ends.
 From that it derives the phases of each step: what it changed, waited for or failed at, and for how
-long. The verb `timeline` reads two copies: the last boots in a local file, and a summary of the
-last boot in Consul, where the servers can read that of every node.
+long. The command `timeline` reads two copies: the last boots in a local file, and a summary of the
+last boot in Consul, where the servers can read the summary of every node.
 
-All of it is only for people. No decision depends on it, and the node continues if it cannot be
-written. Other nodes' summaries are untrusted input, which `parse` validates.
+The timeline is only informational. No decision depends on it, and the node continues if it cannot
+be written. Other nodes' summaries are untrusted input, which `parse` validates.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SCHEMA_VERSION = 1
 MAX_BOOTS = 5
 MAX_PHASES = 25  # of a step; the last one then stands for all that follow
 SHORT_CHANGE_S = 0.1  # a change that took less is counted as part of the next one
-MAX_MESSAGE_LENGTH = 160  # characters that are kept of a message
+MAX_MESSAGE_LENGTH = 160  # longer messages are truncated
 MIN_PHASE_SHARE = 0.01  # of a boot's time; shorter phases are left out of the summary in Consul
 
 
@@ -77,7 +77,7 @@ class Boot:
 
 @frozen_dataclass
 class _StoredTimeline:
-    """What `as_json` returns, as far as it is read."""
+    """The parts of the result of `as_json` that are read back."""
 
     boots: list[Boot]
 
@@ -126,7 +126,7 @@ class Timeline:
         self._host = host
         self._key = key
         self._last_event_s = self._uptime_s()
-        self._written_message = ""  # the node's, when the timeline was last written
+        self._written_message = ""  # the node's message when the timeline was last written
         self._is_published = False  # whether Consul has the summary
 
         boot_id = ""
@@ -171,7 +171,7 @@ class Timeline:
                 return
             phases[-1] = replace(open_phase, ended_s=now_s)
         if result.state == "held" or (result.state == "done" and phases):
-            return  # the end of its last phase says so
+            return  # the end of its last phase records that
 
         is_next_change = result.state == "changing" and _is_short_change(open_phase, now_s)
         if is_next_change or len(phases) >= MAX_PHASES:
@@ -219,7 +219,7 @@ class Timeline:
         summary = as_json([self._boot.summary])
         text = json.dumps(summary, separators=(",", ":"))
         write = Op("set", self._key, text)
-        with contextlib.suppress(HostError):  # it is tried again after the next round
+        with contextlib.suppress(HostError):  # it is retried after the next round
             self._is_published = self._host.consul.transact(write)
 
 

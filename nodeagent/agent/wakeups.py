@@ -1,7 +1,7 @@
-"""What wakes the agent's loop between its regular rounds, how soon, and for which steps.
+"""Wakes the agent's loop between its regular rounds, and decides how soon and for which steps.
 
-Threads watch for events. A changed key in Consul concerns only some steps, and those are handed to
-the loop in `Wakeups`. `RateLimit` keeps a burst of events from becoming a burst of rounds.
+Threads watch for events. A changed key in Consul affects only some steps, which are passed to the
+loop in `Wakeups`. `RateLimit` keeps a burst of events from becoming a burst of rounds.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from nodeagent.machine.protocols import Clock, Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
-# -- Threads that wake the agent's loop as soon as an event needs a round.
+# -- Event watchers
 
 
 def watch(
@@ -59,7 +59,7 @@ def watch(
 
     def on_primary() -> None:
         is_classic = False
-        with contextlib.suppress(HostError):  # dockerd cannot be read: the timer has to do
+        with contextlib.suppress(HostError):  # dockerd cannot be read: rely on the regular rounds
             is_classic = swarm_mode.decide(spec, host).is_classic
         if is_classic:
             host.consul.watch(classic_swarm.LEADER_KEY, lambda _changed_keys: wake(), stop)
@@ -88,7 +88,7 @@ def _wake_readers(
     wake_publisher: Callback,
     changed_keys: frozenset[str] | None,
 ) -> None:
-    """Wake what depends on these keys, or everything if that is not known."""
+    """Wake the steps and threads that depend on these keys; all of them if the keys are unknown."""
     readers = None if changed_keys is None else find_readers(keys, changed_keys)
     if readers is None:
         wakeups.wake()
@@ -115,10 +115,7 @@ def has_lost_leader(host: Host, cycle: Cycle) -> bool:
         return True
 
 
-# -- Decides what has to run when some of the cluster's keys in Consul have changed.
-#
-# A key that is not listed here causes a full round, and makes the background threads read Consul
-# again. So a new key needs no entry, and an entry only saves work.
+# -- Keys and their readers
 
 # A new worker has to be admitted, and to get through the firewall for the cluster's own ports.
 STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
@@ -129,7 +126,8 @@ STEPS_FOR_READY_NODE = frozenset(
 )
 # A new peer has to get through the firewall, and without a tunnel its rule has to go.
 STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
-# A disposable node is removed sooner after a drain for its shutdown, and an update awaits a drain.
+# A disposable node is removed sooner after a drain for its shutdown, and an update waits for a
+# drain.
 STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
 
@@ -143,7 +141,11 @@ class Readers:
 
 
 def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
-    """Return what depends on these keys; None if that may be anything."""
+    """Return the steps and threads that depend on these keys; None if anything might.
+
+    A key that is not listed here causes a full round, and makes the background threads read Consul
+    again. So a new key needs no entry, and an entry only saves work.
+    """
     steps: set[str] = set()
     has_publisher = False
     for key in changed_keys:
@@ -168,7 +170,7 @@ def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
 
 
 def _publisher_keys(keys: KvKeys, key: str) -> tuple[str, ...]:
-    """Return the keys about failing services, for the node that `key` may be about."""
+    """Return the keys about failing services, for the node that `key` may refer to."""
     asked_node = key.removesuffix("/asked").rpartition("/")[2]
     reports = keys.task_reports(keys.node_of(key))
     return (keys.service_failures, reports, keys.diagnosis_request(asked_node))
@@ -181,11 +183,8 @@ def _diagnose_keys(keys: KvKeys, node: str) -> tuple[str, ...]:
     return (*own_keys, *peer_digests, keys.drained_nodes)
 
 
-# -- Lets other threads wake the agent's loop, and tell it which steps their event concerns.
-
-
 class Wakeups:
-    """Collects events until the loop takes them. Any thread can call its methods."""
+    """Collects the wake-up requests of other threads until the loop takes them. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -214,12 +213,7 @@ class Wakeups:
         return steps or None
 
 
-# -- Limits how soon a round may follow an event that wakes the agent, like a token bucket.
-#
-# Most changes to the cluster's keys in Consul wake all servers, and root on a worker can change
-# that worker's keys without end. So events are handled at once, but not for ever: after BURST_S of
-# rounds, the agent idles IDLE_FACTOR times as long as they take. Its machine has other work, and an
-# operator's command needs a moment between two rounds.
+# -- Rate limit
 
 BURST_S = 20.0
 IDLE_FACTOR = 3
@@ -227,7 +221,14 @@ IDLE_FACTOR = 3
 
 @dataclass
 class RateLimit:
-    """A budget for the time of rounds that events cause. Times are by the monotonic clock."""
+    """A budget for the time of rounds that events cause. Times are by the monotonic clock.
+
+    This works like a token bucket. Most changes to the cluster's keys in Consul wake all servers,
+    and root on a worker can change that worker's keys endlessly. So events are handled at once only
+    for a limited time: after BURST_S of rounds, the agent idles IDLE_FACTOR times as long as they
+    take. The machine has other work to do, and an operator's command needs a gap between two
+    rounds.
+    """
 
     _budget_s: float = BURST_S  # how long rounds may still run without a delay between them
     _updated_at: float = 0.0

@@ -1,11 +1,11 @@
-"""All that the agent does only for a classic Swarm: the steps `port` and `signing`, and its Swarm.
+"""The agent's code for a classic Swarm: the steps `port` and `signing`, and the membership.
 
-The rest of the agent reaches this folder at these places:
+The rest of the agent uses this folder in these places:
 
-- step_order.py has the two steps, and the step `swarm` hands over to classic_swarm.py.
+- step_order.py lists the two steps, and the step `swarm` hands over to classic_swarm.py.
 - The steps `identity` and `access`, the ACLs and the wake-ups know its containers and keys.
-- `bake`, `leave` and `reset` get or remove its containers and files.
-- docker.service runs cluster_store.py before each start, by the verb `before-engine`.
+- `bake`, `leave` and `reset` install or remove its containers and files.
+- docker.service runs cluster_store.py before each start, through the command `before-engine`.
 
-machine/classic.py has its adapters, and diagnose/classic.py its checks.
+machine/classic.py contains its adapters, and diagnose/classic.py its checks.
 """

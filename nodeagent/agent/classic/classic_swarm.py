@@ -3,11 +3,11 @@
 `swarm join` registers the Engine in Consul, and `swarm manage` is a manager; both are containers in
 the System Engine (Swarm 1.2.9). Each Engine keeps its overlay networks in Consul.
 
-The managers elect a primary through a lock in Consul, whose value names it. A manager can be wrong
-about that: one that was restarted is blocked by its own old lock, and one that was cut off can
-still believe that it is the primary. So what it reports is compared with the lock, and a mismatch
-is fixed after a grace period (the *_GRACE_S below). `docs/decisions/0013-classic-swarm.md` has the
-reasons.
+The managers elect a primary through a lock in Consul, whose value identifies the primary. A manager
+can be wrong about that: a restarted manager is blocked by its own old lock, and a manager that was
+cut off can still believe that it is the primary. So its report is compared with the lock, and a
+mismatch is fixed after a grace period (the *_GRACE_S below). `docs/decisions/0013-classic-swarm.md`
+has the reasons.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ LOCK_TTL_S = 20
 REGISTRATION_TTL_S = 20
 HEARTBEAT_S = 5
 
-# For how long a manager may disagree with Consul. The two are queried one after the other, and a
+# How long a manager may disagree with Consul. The two are queried one after the other, and a
 # manager learns of a new primary a moment after the election.
 OLD_LOCK_GRACE_S = 2.0
 FALSE_PRIMARY_GRACE_S = 5.0
@@ -67,10 +67,10 @@ UNRESPONSIVE_GRACE_S = 30.0  # it gives no answer, or sees no Engines
 # cli/manage.go, `defaultRecoverTime`).
 NO_PRIMARY_GRACE_S = 2.0
 
-# To how many other Engines an Engine is introduced. All nodes choose the same ones, so one would be
-# enough; the rest are for the case that it is down.
+# The number of other Engines that an Engine is introduced to. All nodes choose the same ones, so
+# one would be enough; the rest are in case it is down.
 MAX_INTRODUCTIONS = 3
-CRASH_LOOP_RESTARTS = 3  # so many restarts by the System Engine are a crash loop
+CRASH_LOOP_RESTARTS = 3  # this many restarts by the System Engine count as a crash loop
 # Where a manager's container has the certificates of the Engine's port.
 _CONTAINER_TLS_DIRECTORY = "/tls"
 
@@ -86,7 +86,7 @@ class MembershipState:
     has_image: bool = False  # the System Engine has Swarm's image
     has_archive: bool = False  # of that image
     containers: Mapping[str, ContainerState] = field(default_factory=dict)  # by name
-    token: Secret | None = None  # the Engine's for Consul, which the containers share
+    token: Secret | None = None  # the Engine's Consul token, which the containers share
     tls_digest: str = ""  # of the node's certificate and the CAs
     registered: frozenset[str] = frozenset()  # the ip:port of each Engine in Consul
     leader: Entry | None = None  # the primary's lock
@@ -225,7 +225,7 @@ def diff(spec: NodeSpec, state: MembershipState) -> Plan:
     return plan or _await_registration(spec, state)
 
 
-# -- the containers
+# -- Containers
 
 
 def container_definitions(
@@ -336,7 +336,7 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
     )
 
 
-# -- mismatches between the manager and Consul
+# -- Manager mismatches
 
 
 @frozen_dataclass
@@ -344,7 +344,7 @@ class ManagerMismatch:
     """Something that this node's manager and Consul do not agree on."""
 
     description: str  # also stored in the marker file, which other releases read
-    grace_s: float  # for how long it has to persist before the remedy is applied
+    grace_s: float  # how long it has to persist before the remedy is applied
     remedy: Change
 
 
@@ -356,7 +356,7 @@ def _find_mismatch(state: MembershipState) -> ManagerMismatch | None:
         session = state.leader.session
         primary = state.leader.value
     manager = state.manager
-    if state.is_manager_unresponsive:  # it may hang, and then its lock expires by itself
+    if state.is_manager_unresponsive:  # it may hang, and then its lock expires
         return _mismatch_needing_restart("it listens and gives no answer", UNRESPONSIVE_GRACE_S)
     is_primary = manager is not None and manager.role == "primary"
     if primary == state.manager_endpoint and not is_primary:
@@ -392,7 +392,7 @@ def _fix_after_grace_period(state: MembershipState, mismatch: ManagerMismatch) -
     )
 
 
-# -- what the managers and Consul know of this Engine
+# -- Registration
 
 
 def _await_registration(spec: NodeSpec, state: MembershipState) -> Plan:
@@ -441,14 +441,12 @@ def _await_healthy_engine(state: MembershipState, manager: ManagerInfo) -> Plan:
     )
 
 
-# -- The change that only a classic Swarm needs; `changes.py` says what holds for all.
-
-
 @frozen_dataclass
 class IntroduceEngine:
     """Make this node's Engine and other Engines of a classic Swarm known to each other.
 
-    Those that do not answer are skipped: one that starts later is introduced by its own node.
+    Engines that do not answer are skipped: an Engine that starts later is introduced by its own
+    node.
     """
 
     address: str
@@ -460,6 +458,6 @@ class IntroduceEngine:
     def apply(self, host: Host) -> None:
         feed = watchdog_feeder(host)
         for other in self.others:
-            feed()  # each may take until its time-out
+            feed()  # each attempt may run until its timeout
             with contextlib.suppress(HostError):
                 host.manager.merge_gossip(self.address, other)

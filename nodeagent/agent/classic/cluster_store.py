@@ -5,7 +5,7 @@ same time. The Engine would then start its containers before their networks exis
 again. An Engine that was upgraded past 20.10 has no cluster store, and does not start with the
 options for one, so they are removed from daemon.json first.
 
-The unit's drop-in, `DROP_IN` in port.py, says when this is called.
+The unit's drop-in, `DROP_IN` in port.py, defines when this is called.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 log = logging.getLogger(__name__)
 
 # How long an Engine is delayed for a quorum that may never come. Machines that were all switched on
-# at once have one after a third of that.
+# at once have a quorum after a third of that.
 QUORUM_TIMEOUT_S = 60.0
 RETRY_S = 0.2
 
@@ -34,8 +34,8 @@ RETRY_S = 0.2
 def prepare(host: Host) -> None:
     """Remove the cluster store from daemon.json if this Engine cannot use it; else wait for it.
 
-    Raises HostError when the Engine's program or its options cannot be read. Never takes the
-    agent's lock, because the agent may be waiting for the Engine to start.
+    Raises HostError when dockerd or its options cannot be read. Never takes the agent's lock,
+    because the agent may be waiting for the Engine to start.
     """
     daemon_json = host.files.read(paths.DAEMON_JSON)
     record_text = host.files.read(paths.ENGINE_RECORD)

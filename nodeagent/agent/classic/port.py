@@ -6,8 +6,8 @@ starts, so each change ends in a restart, which the step `restart` performs one 
 native Swarm this step removes the port again.
 
 The certificates are issued by a CA for Engines' ports, which derives from the cluster's. A server
-issues its own. A worker has one signed by a server (signing.py), which gives it no access
-to other Engines.
+issues its own. A worker has one signed by a server (signing.py), and that certificate gives it no
+access to other Engines.
 
 The port must never be open without TLS. So the socket unit is written last and removed first, and
 DROP_IN stops it before each start of an Engine whose daemon.json does not enable TLS.
@@ -59,9 +59,10 @@ from nodeagent.spec.cluster_secrets import (
 )
 from nodeagent.spec.spec import NodeSpec
 
-# dockerd 20.10 uses TLS if daemon.json says so, whatever DOCKER_TLS_VERIFY is, and otherwise serves
-# every socket that it is given without TLS (tried with 20.10.5). So at each start, including the
-# one after a rollback to older options, the socket is closed first unless the file enables TLS.
+# dockerd 20.10 uses TLS if daemon.json enables it, whatever DOCKER_TLS_VERIFY is, and otherwise
+# serves every socket that it is given without TLS (tested with 20.10.5). So at each start,
+# including the one after a rollback to older options, the socket is closed first unless the file
+# enables TLS.
 DROP_IN = f"""\
 # Put here by nodeagent, which overwrites it: this Engine has a port in a classic Swarm.
 [Service]
@@ -351,7 +352,7 @@ def _unit_file_changes(state: EnginePortState, classic: ClassicPortState) -> lis
 def _mark_pending() -> tuple[Change, Change]:
     """Return the marker writes that precede the files, so that the next round resumes after a kill.
 
-    The restart's time is 0, because the Engine may start by itself before the files are complete.
+    The restart's time is 0, because the Engine may start on its own before the files are complete.
     """
     restart = PendingAction("restart", 0)
     return (
@@ -377,7 +378,7 @@ def _reload_and_schedule_restart(state: EnginePortState) -> Plan | None:
 
 
 def _close_port(state: EnginePortState) -> Plan | None:
-    """Remove the port, the socket first: it has no TLS without the rest. None if all is gone."""
+    """Remove the port, the socket first, because it has no TLS without the rest; None when done."""
     changes = _remove_units(state)
     if changes:
         return change(*_mark_pending(), *changes)
@@ -398,8 +399,8 @@ def _remove_units(state: EnginePortState) -> list[Change]:
 def _remove_secret_files(state: EnginePortState) -> Plan | None:
     """Remove the files with secrets as soon as the Engine's configuration does not refer to them.
 
-    At this point no unit file does. daemon.json may still name the TLS files, until the step
-    `engine` has rewritten it.
+    At this point no unit file refers to them. daemon.json may still refer to the TLS files, until
+    the step `engine` has rewritten it.
     """
     is_tls_in_use = str(paths.ENGINE_TLS) in (state.daemon_json or "")
     removals = []
@@ -425,12 +426,12 @@ def undo(_spec: NodeSpec, state: EnginePortState) -> Plan:
     return _remove_secret_files(state) or done("the Engine has no port from nodeagent")
 
 
-# -- What the certificate of a classic Engine's port must contain, and when it needs a new one.
+# -- The port's certificate
 
 
 @frozen_dataclass
 class SignedCertificate:
-    """A certificate whose private key is present, and a list of CAs of which one has signed it."""
+    """A certificate whose private key is present, with a list of CAs that includes its issuer."""
 
     certificate: Certificate
     authorities: tuple[Certificate, ...]

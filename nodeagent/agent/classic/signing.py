@@ -6,9 +6,9 @@ generates a key and writes a request to a KV key that only it can write, with th
 token sealed for the servers. Any server compares the name and the address with Consul's members,
 creates the token and signs the certificate.
 
-One step serves both roles: `_diff_as_worker` is a worker's part, and `_diff_as_server` a server's.
-Once this node's token is known to exist in Consul, the step writes `paths.CLUSTER_STORE_READY`,
-for which the step `engine` waits.
+One step serves both roles: `_diff_as_worker` implements the worker's side, and `_diff_as_server`
+the server's. Once this node's token is known to exist in Consul, the step writes
+`paths.CLUSTER_STORE_READY`, for which the step `engine` waits.
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ from nodeagent.spec.value_types import NODE_NAME_PATTERN
 class WorkerSigningState:
     """A worker's key and requests, on its disk and in Consul.
 
-    The key never leaves the worker. A new one is made for each certificate.
+    The key never leaves the worker. A new key is generated for each certificate.
     """
 
-    request: str  # the signing request, in PEM: the open one, or else the last one answered
+    request: str  # the signing request, in PEM: the open one, or else the last answered one
     key: str = field(repr=False)  # the private key of that request
     signed: str | None = field(repr=False)  # the text of ENGINE_SIGNED
     request_in_consul: EngineRequest | None  # None if it is missing, or differs from `request`
@@ -88,7 +88,7 @@ class ReceivedEngineRequest:
 
 @frozen_dataclass
 class ServerSigningState:
-    """What a server needs to know to answer workers' requests."""
+    """The state that a server needs in order to answer workers' requests."""
 
     requests: tuple[ReceivedEngineRequest, ...]
     tokens: Tokens  # all of Consul's
@@ -146,7 +146,7 @@ class SignCertificate:
     request: EngineRequest = field(repr=False)
     name: str  # the worker's
     seed: Secret  # of the CA
-    authorities: tuple[str, ...] = field(repr=False)  # the CA, and the other one while it changes
+    authorities: tuple[str, ...] = field(repr=False)  # the CA, and a second one during a rotation
     seen_index: int
 
     def __str__(self) -> str:
@@ -293,14 +293,14 @@ def diff(spec: NodeSpec, state: SigningState | None) -> Plan:
 
 
 def _mark_ready(state: SigningState) -> list[Change]:
-    """Write the marker that shows the step `engine` that Consul knows this Engine's token."""
+    """Write the marker that tells the step `engine` that Consul knows this Engine's token."""
     if state.has_ready_marker:
         return []
     return [WriteFile(paths.CLUSTER_STORE_READY, "", 0o600)]
 
 
 def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
-    """Get a worker's certificate signed, and a new one when that has to be replaced.
+    """Request a worker's certificate, and a new one whenever it has to be replaced.
 
     Each request is for a new key, so replacing a certificate begins with CreateEngineKey.
     """
@@ -395,7 +395,7 @@ def _policy_changes(
     """
     keys = KvKeys(spec.key_prefix)
     holders = {acls.engine_token_holder(token) for token in server.tokens.values()}
-    holders.discard("")  # other tokens than Engines'
+    holders.discard("")  # tokens that do not belong to an Engine
     for node in sorted({state.node, *holders}):
         is_server = node == state.node or keys.server(node) in state.entries
         policy = acls.engine_policy(spec, node, is_server=is_server)

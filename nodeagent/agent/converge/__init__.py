@@ -1,11 +1,11 @@
-"""How a node gets from its present state to what its spec says.
+"""The machinery that brings a node from its current state to the state in its spec.
 
 Read in this order:
 
-- `plan`: a step, and the plan that it answers with.
-- `changes`: what a plan is made of; `cluster_changes` reach beyond this machine.
+- `plan`: the types of a step, and of the plan that it returns.
+- `changes`: the changes on this machine; `cluster_changes`: those in Consul and the Swarm.
 - `cycle`: runs every step once and applies the changes of their plans.
-- `pause`: how an operator stops all that for a while.
+- `pause`: lets an operator suspend all changes.
 - `markers` and `units`: mechanisms that steps share.
 
 The steps themselves are in `agent/steps/`; the loop that runs one cycle after another is in

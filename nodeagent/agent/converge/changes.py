@@ -5,7 +5,7 @@ is one short line without secrets. `apply` makes the change, and raises HostErro
 outside the program fails.
 
 The agent can be killed before, after and between any two changes. So no change relies on another
-one of the same plan, and each is idempotent. Changes to Consul's data and to the Swarm are in
+change of the same plan, and each is idempotent. Changes to Consul's data and to the Swarm are in
 `cluster_changes.py`.
 """
 
@@ -28,18 +28,18 @@ from nodeagent.machine.protocols import Host
 
 log = logging.getLogger(__name__)
 
-KEEP_MODE = None  # for WriteFile: the replaced file's owner and mode; a new file gets 644
+KEEP_MODE = None  # for WriteFile: keep the replaced file's owner and mode; 644 for a new file
 
 
 class Change(Protocol):
-    """One thing to be done to this node or, through Consul, to the cluster's shared state.
+    """A single change to this node or, through Consul, to the cluster's shared state.
 
-    A class that touches only files or Consul declares `leaves_daemons_alone = True`. What was
-    observed of units, addresses and the Engine then stays valid, and is not queried again.
+    A class that touches only files or Consul declares `leaves_daemons_alone = True`. The observed
+    state of units, addresses and the Engine then stays valid, and is not queried again.
     """
 
     def apply(self, host: Host) -> None:
-        """Make the change and return when it is made; raises HostError when it cannot be."""
+        """Make the change and return when it is complete; raises HostError if it fails."""
 
 
 def leaves_daemons_alone(change: Change) -> bool:
@@ -62,17 +62,17 @@ def changed_path(change: Change) -> str:
     return str(paths.UNITS / unit if unit else getattr(change, "path", ""))
 
 
-# Files
+# -- Files
 
 
 @frozen_dataclass
 class WriteFile:
-    """Replace a file atomically: after a kill it is the old one or the new one."""
+    """Replace a file atomically: after a kill it has either the old or the new content."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
     path: Path
-    text: str = field(repr=False)  # it may hold what must not be logged
+    text: str = field(repr=False)  # it may contain text that must not be logged
     mode: int | None  # or KEEP_MODE
 
     def __str__(self) -> str:
@@ -84,7 +84,7 @@ class WriteFile:
 
 @frozen_dataclass
 class WriteSecret:
-    """Write a file with keys or tokens, which root alone can read."""
+    """Write a file with keys or tokens, which only root can read."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -100,7 +100,7 @@ class WriteSecret:
 
 @frozen_dataclass
 class RemoveFile:
-    """Remove a file or a link; one that is gone already is fine."""
+    """Remove a file or a link, if it exists."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -115,7 +115,7 @@ class RemoveFile:
 
 @frozen_dataclass
 class RemoveTree:
-    """Remove a file, or a directory with all that is in it."""
+    """Remove a file, or a directory with all its contents."""
 
     path: Path
 
@@ -128,7 +128,7 @@ class RemoveTree:
 
 @frozen_dataclass
 class MoveFile:
-    """Move away a file or directory that is no longer used, so that it can still be recovered.
+    """Move an unused file or directory aside, so that it can still be recovered.
 
     `target` must not exist yet, and has to be on the same file system.
     """
@@ -159,7 +159,7 @@ class Link:
 
 @frozen_dataclass
 class RenameOutsideSandbox:
-    """Rename a file that the agent's own sandbox keeps it from writing.
+    """Rename a file that the agent's sandbox does not allow it to write.
 
     The unit has `ProtectSystem=strict`, so the service manager runs `mv` outside of it.
     """
@@ -176,7 +176,7 @@ class RenameOutsideSandbox:
         host.systemd.execute(*subprocesses.systemd_run_command(*move, options=("--wait",)))
 
 
-# Programs and images from elsewhere
+# -- Downloads
 
 
 @frozen_dataclass
@@ -196,7 +196,7 @@ class Fetch:
 
 @frozen_dataclass
 class FetchFromServers:
-    """Get an image's archive from the first server that has it; if none has, pull the image."""
+    """Fetch an image archive from the first server that has it, or else pull the image."""
 
     servers: tuple[str, ...]  # names or addresses
     path: Path  # where the archive is kept
@@ -220,7 +220,7 @@ def fetch_from_servers(
 ) -> None:
     """Download a file from the first server that has it; raises HostError if none has.
 
-    `on_progress` is called as long as data keeps coming.
+    `on_progress` is called repeatedly while data is arriving.
     """
     failure = HostError("fetch", sha256, "`join` names no server")
     for server in servers:
@@ -235,7 +235,7 @@ def fetch_from_servers(
 
 @frozen_dataclass
 class UnpackProgram:
-    """Install a program at `path` with mode 755, from a .zip with that one file or as a copy."""
+    """Install a program at `path` with mode 755, from a single-file .zip or a plain file."""
 
     archive: Path
     path: Path
@@ -247,7 +247,7 @@ class UnpackProgram:
         host.files.unpack_program(self.archive, self.path)
 
 
-# Connections
+# -- Connections
 
 
 @frozen_dataclass
@@ -265,7 +265,7 @@ class CutConnections:
         host.network.kill_connections(self.address, self.port)
 
 
-# Units
+# -- Units
 
 
 @frozen_dataclass
@@ -356,7 +356,7 @@ class RestartUnit:
 
 @frozen_dataclass
 class ReloadUnit:
-    """Have a unit's process reload its own configuration; see DaemonReload for unit files."""
+    """Make a unit's process reload its own configuration; see DaemonReload for unit files."""
 
     unit: str
     reason: str
@@ -407,7 +407,7 @@ class DaemonReload:
 
 @frozen_dataclass
 class Reboot:
-    """Ask for a reboot and return at once; `session` is as for RestartUnit."""
+    """Request a reboot and return at once; `session` has the same meaning as in RestartUnit."""
 
     marker: Path  # below /run: it shows, until the reboot, that one was requested
     reason: str
@@ -422,12 +422,12 @@ class Reboot:
         host.files.write(self.marker, "", 0o600)
 
 
-# Images and containers of the System Engine
+# -- Images and containers
 
 
 @frozen_dataclass
 class LoadImage:
-    """Load an image from an archive; raises HostError when the archive holds another one."""
+    """Load an image from an archive; raises HostError if the archive contains a different image."""
 
     archive: Path
     image: str
@@ -444,7 +444,7 @@ class LoadImage:
 
 @frozen_dataclass
 class PullImage:
-    """Have the System Engine pull an image from its registry."""
+    """Pull an image from its registry into the System Engine."""
 
     image: str
 
@@ -459,8 +459,8 @@ class PullImage:
 class UseArchiveOrPull:
     """Use an image archive from the other servers; pull the image if the archive lacks it.
 
-    User-data that a server made names that archive by its SHA-256, and the owner may later edit
-    only the name of the image.
+    User-data that a server generated identifies that archive by its SHA-256, and the owner may
+    later edit only the name of the image.
     """
 
     use: Change
@@ -481,7 +481,7 @@ class UseArchiveOrPull:
 
 @frozen_dataclass
 class RunContainer:
-    """Create and start a container, in place of any other with its name."""
+    """Create and start a container, replacing any container of the same name."""
 
     container: Container
 
@@ -494,7 +494,7 @@ class RunContainer:
 
 @frozen_dataclass
 class StartContainer:
-    """Start a container that exists and is stopped."""
+    """Start an existing, stopped container."""
 
     name: str
 
@@ -507,7 +507,7 @@ class StartContainer:
 
 @frozen_dataclass
 class RestartContainer:
-    """Restart a container of the System Engine, which keeps what it has written."""
+    """Restart a container of the System Engine, keeping the files that it has written."""
 
     name: str
     reason: str
@@ -521,9 +521,9 @@ class RestartContainer:
 
 @frozen_dataclass
 class DisableRestartPolicy:
-    """Turn off a container's restart policy, because its process is about to exit for good.
+    """Turn off a container's restart policy, because its process is about to exit permanently.
 
-    Consul exits like that when this node leaves the cluster.
+    Consul does that when this node leaves the cluster.
     """
 
     name: str
@@ -537,7 +537,7 @@ class DisableRestartPolicy:
 
 @frozen_dataclass
 class RemoveContainer:
-    """Stop and remove a container of the System Engine; one that is gone already is fine."""
+    """Stop and remove a container of the System Engine, if it exists."""
 
     name: str
 
@@ -560,8 +560,8 @@ def renew_lock_session(session: str, host: Host) -> None:
 def watchdog_feeder(host: Host) -> Callable[[], None]:
     """Return a callback that feeds the watchdog, for transfers that may take minutes.
 
-    Adapters call it as long as data keeps coming. systemd restarts the agent when its watchdog has
-    not been fed for 60 s (`WatchdogSec=`).
+    Adapters call it while data is arriving. systemd restarts the agent when its watchdog has not
+    been fed for 60 s (`WatchdogSec=`).
     """
     return lambda: host.systemd.notify(WATCHDOG="1")
 
@@ -574,7 +574,7 @@ def compare_and_set(host: Host, key: str, value: str, seen_index: int) -> None:
 def try_until_success(targets: Sequence[str], act: Callable[[str], None], host: Host) -> None:
     """Call `act` for one target after another until it succeeds; else raise the last HostError."""
     for position, target in enumerate(targets, start=1):
-        host.systemd.notify(WATCHDOG="1")  # each may take until its time-out
+        host.systemd.notify(WATCHDOG="1")  # each attempt may run until its timeout
         try:
             act(target)
             return
@@ -583,14 +583,16 @@ def try_until_success(targets: Sequence[str], act: Callable[[str], None], host: 
                 raise
 
 
-# -- Runs work outside the agent's process, in a transient unit of systemd.
-#
-# Such work needs more than the agent's sandbox allows, or memory that the agent is not to keep.
+# -- Background jobs
 
 
 @dataclass
 class BackgroundJob:
-    """A unit that the agent starts when there is work for it, but not more often than it may."""
+    """A transient unit that the agent starts when there is work for it, at a limited rate.
+
+    It is for work that needs more than the agent's sandbox allows, or memory that the agent should
+    not keep.
+    """
 
     host: Host
     unit: StartTransientUnit
@@ -599,7 +601,7 @@ class BackgroundJob:
 
     @property
     def since_start_s(self) -> float:
-        """For how long it has not been started; infinite before the first start."""
+        """The time since the last start; infinite before the first start."""
         return self.host.clock.monotonic() - self._started_at
 
     @property
@@ -607,9 +609,9 @@ class BackgroundJob:
         return self.since_start_s >= self.min_interval_s
 
     def start(self, *, is_urgent: bool = False) -> bool:
-        """Start the unit unless it runs, or was started too recently; return whether it was.
+        """Start the unit unless it is running or started too recently; return whether it started.
 
-        An urgent start ignores the interval. Raises HostError; a start that failed counts, too.
+        An urgent start ignores the interval. Raises HostError; a failed start counts, too.
         """
         if not (is_urgent or self.may_start):
             return False
@@ -620,5 +622,5 @@ class BackgroundJob:
         return True
 
     def postpone(self) -> None:
-        """Begin the interval now, as a start does."""
+        """Restart the interval now, as a start does."""
         self._started_at = self.host.clock.monotonic()

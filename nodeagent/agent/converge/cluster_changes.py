@@ -1,4 +1,14 @@
-"""The changes that a plan can ask for in the cluster: in Consul, and in the Swarm."""
+"""The changes that a plan can ask for in the cluster: in Consul, and in the Swarm.
+
+They are records like the changes in `changes.py`, and follow the same rules. In addition:
+
+- Several nodes may decide on the same change at the same time, so keys in Consul are written by
+  compare-and-set. `seen_index` is the key's ModifyIndex when it was read (0: it did not exist). If
+  somebody else has written the key since, nothing happens, and the next round reads it again.
+- A change that only one node at a time may make needs a lock in Consul. `session` holds the lock,
+  and the change fails if the session has expired.
+- `reason` is for people. If a change has no text of its own, `reason` is the whole message.
+"""
 
 from __future__ import annotations
 
@@ -18,25 +28,14 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
-# -- The changes that a plan can ask for in Consul: to its ACLs, keys, locks and members.
-#
-# They are records like those in `changes.py`, which says what holds for all changes. In addition:
-#
-# - Several nodes may decide on the same change at the same time. So a key in Consul is written by
-#   compare-and-set: `seen_index` is the key's ModifyIndex when it was read (0: it did not exist).
-#   If
-#   somebody else has written the key since, nothing happens, and the next round reads it again.
-# - What only one node at a time may do happens under a lock in Consul. `session` holds the lock,
-#   and
-#   the change fails if it has expired.
-# - `reason` is for people. If a change has no text of its own, it is the whole message.
+# -- Consul
 
-MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
+MAX_BYTES = 400_000  # of keys in one transaction: Consul accepts a body of 512 KiB
 
 
 @frozen_dataclass
 class ReloadConsul:
-    """Have Consul reload its configuration; a new agent token takes effect at once."""
+    """Make Consul reload its configuration; a new agent token takes effect at once."""
 
     def __str__(self) -> str:
         return "have Consul read its keys and certificates again"
@@ -77,13 +76,13 @@ class PutToken:
 
 @frozen_dataclass
 class DeleteToken:
-    """Delete a token from Consul; one that is gone already is fine."""
+    """Delete a token from Consul, if it exists."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
     accessor: str  # the token's id; its secret is not needed
     description: str
-    unless_changed: str = ""  # a key on which the decision rests, and its index when it was read
+    unless_changed: str = ""  # the key that the decision is based on; `seen_index` is its index
     seen_index: int = 0
 
     def __str__(self) -> str:
@@ -97,7 +96,7 @@ class DeleteToken:
 
 @frozen_dataclass
 class DeletePolicy:
-    """Delete an ACL policy from Consul; one that is gone already is fine."""
+    """Delete an ACL policy from Consul, if it exists."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -215,7 +214,7 @@ class RegisterService:
 
 @frozen_dataclass
 class DeregisterService:
-    """Take a service of this node out of Consul; one that is gone already is fine."""
+    """Deregister a service of this node from Consul, if it is registered."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -236,10 +235,10 @@ class TakeLock:
     """
 
     key: str
-    value: str  # as a rule the name of this node: see `Entry.held_by`
+    value: str  # usually the name of this node: see `Entry.held_by`
     checks: tuple[Op, ...]  # see `Entry.unchanged`
     reason: str
-    ttl_s: int = 30  # the lock is free this long after its holder was killed, or up to twice that
+    ttl_s: int = 30  # a killed holder keeps the lock for this long, or up to twice as long
 
     def __str__(self) -> str:
         return self.reason
@@ -275,7 +274,7 @@ class UpdateRecord:
     leaves_daemons_alone: ClassVar[bool] = True
 
     key: str
-    value: str = field(repr=False)  # it may have a service's passwords in it
+    value: str = field(repr=False)  # it may contain a service's passwords
     seen_index: int
     reason: str
     checks: tuple[Op, ...] = ()  # of other keys: see `Entry.unchanged`
@@ -289,7 +288,7 @@ class UpdateRecord:
 
 @frozen_dataclass
 class LeaveConsul:
-    """Have this node's Consul leave its cluster for good; a server gives up its vote."""
+    """Make this node's Consul leave its cluster permanently; a server gives up its vote."""
 
     def __str__(self) -> str:
         return "leave Consul"
@@ -298,18 +297,18 @@ class LeaveConsul:
         host.consul.leave()
 
 
-# -- The changes that create a Swarm and change its members, by the same rules.
+# -- Swarm membership
 
-CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents made it
+CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents created it
 
 
 @frozen_dataclass
 class InitSwarm:
     """Create the cluster's Swarm, with this Engine as its first manager."""
 
-    address: str  # of this machine, which the others reach it at
+    address: str  # this machine's address, which it advertises to other nodes
     cluster: str
-    session: str  # of the lock under which this node may do it
+    session: str  # holds the lock that allows this node to do it
     pool: str = ""  # for its networks, such as 10.64.0.0/10; "": the Engine's default
 
     def __str__(self) -> str:
@@ -321,15 +320,16 @@ class InitSwarm:
         host.engine.swarm_init(self.address, labels, self.pool)
 
 
-# On a Swarm whose certificates' life was set once. Whatever it is now, it is the owner's choice.
+# Marks a Swarm whose certificate validity nodeagent has set once. Any later value is the owner's
+# choice.
 CERTIFICATE_LIFE_LABEL = "nodeagent.cert-expiry"
 
 
 @frozen_dataclass
 class SetCertificateLife:
-    """Set how long the Swarm's new certificates last.
+    """Set the validity of the certificates that the Swarm issues from now on.
 
-    A running leader keeps the value that it began with (swarmkit ca/server.go, `UpdateRootCA`).
+    A running leader keeps the value that it started with (swarmkit ca/server.go, `UpdateRootCA`).
     """
 
     life_s: int
@@ -345,7 +345,7 @@ class SetCertificateLife:
 class PublishSwarm:
     """Put the join tokens and the final state into the record, in one transaction.
 
-    Only a manager can: the tokens are read from its Engine when the change is made.
+    Only a manager can do this: the tokens are read from its Engine when the change is made.
     """
 
     leaves_daemons_alone: ClassVar[bool] = True
@@ -375,7 +375,7 @@ class PublishSwarm:
 class JoinSwarm:
     """Join the Swarm through the first of its managers that accepts this node."""
 
-    address: str  # of this machine, which the others reach it at
+    address: str  # this machine's address, which it advertises to other nodes
     managers: tuple[str, ...]  # ip:port of each; tried in this order
     role: str  # manager | worker, as the token decides
     token: Secret
@@ -400,8 +400,8 @@ class ChangeSwarmNode:
 
     node_id: str
     reason: str
-    role: str = ""  # manager | worker; "": as it is
-    availability: str = ""  # active | pause | drain; "": as it is
+    role: str = ""  # manager | worker; "": unchanged
+    availability: str = ""  # active | pause | drain; "": unchanged
     labels: Mapping[str, str] = field(default_factory=dict)
     is_forced: bool = False  # drain it even if services have data there
 
@@ -460,20 +460,20 @@ class LeaveSwarm:
         host.engine.swarm_leave()
 
 
-# -- Changes to a native Swarm's services and nodes; `changes.py` says what holds for all changes.
-#
-# Each has the version that was observed, and does nothing if somebody else has changed the object
-# since.
+# -- Versioned updates
 
 log = logging.getLogger(__name__)
 
 
 @frozen_dataclass
 class UpdateService:
-    """Give a service another spec, or with None roll it back.
+    """Update a service's spec, or roll the service back if `spec` is None.
 
-    If the Swarm refuses, that is recorded, so that it is not tried again with this version of the
-    service and holds up no other change.
+    If the Swarm refuses the update, the refusal is recorded, so that the update is not retried with
+    this version of the service and delays no other change.
+
+    The update carries the observed version, and does nothing if somebody else has changed the
+    service since.
     """
 
     service: SwarmService
@@ -493,7 +493,11 @@ class UpdateService:
 
 @frozen_dataclass
 class SetSwarmNode:
-    """Set a node's availability and all its labels in one update."""
+    """Set a node's availability and all its labels in one update.
+
+    The update carries the observed version, and does nothing if somebody else has changed the node
+    since.
+    """
 
     node: SwarmNode
     availability: str

@@ -45,7 +45,7 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-# A step that still finds something to change after so many rounds is changing it back and forth.
+# A step that still has changes after this many rounds is undoing its own changes.
 MAX_ROUNDS = 25
 # Limits in characters, for the text of an unexpected exception and for any message. Both may quote
 # what others have written.
@@ -54,15 +54,15 @@ MAX_MESSAGE_LENGTH = 2000
 
 State = Literal[
     "done",  # nothing is to be changed
-    "changing",  # a change is being made; no step ends a cycle like this
-    "waiting",  # somebody or something else has to come first
+    "changing",  # a change is being made; never a step's final state in a cycle
+    "waiting",  # another node or program has to act first
     "blocked",  # an operator must act
     "failing",  # something outside the program failed; the next cycle tries again
     "held",  # a step that this one requires is not done
     "due",  # the node is paused, and something would be changed
 ]
 
-# The message of the first step in the worst state stands for the whole node.
+# The message of the first step in the worst state represents the whole node.
 _WORST_FIRST: tuple[State, ...] = ("blocked", "failing", "due", "waiting", "changing")
 
 
@@ -72,7 +72,7 @@ class StepResult:
 
     name: str
     state: State
-    message: str  # what was done, what is waited for, what failed: it goes with the state
+    message: str  # depending on the state: what is done, what is waited for, or what failed
     fix: str = ""  # what the operator can do about a blocked step
     fix_effect: FixEffect = "unknown"
     changes: int = 0  # made in this cycle
@@ -92,7 +92,7 @@ class StepResult:
         object.__setattr__(self, "notice", single_line(self.notice))
 
     def as_json(self) -> JsonObject:
-        """Return the result as `diagnose` gets it: see its `StepFacts`."""
+        """Return the result in the form that `diagnose` reads: see its `StepFacts`."""
         return {
             "name": self.name,
             "state": self.state,
@@ -119,7 +119,7 @@ class Cycle:
 
     results: tuple[StepResult, ...]
     paused: str = ""  # since when, by whom and why nothing is changed here; "": it is not paused
-    is_partial: bool = False  # some results are those of an earlier cycle
+    is_partial: bool = False  # some results were reused from an earlier cycle
 
     @property
     def is_ready(self) -> bool:
@@ -128,7 +128,7 @@ class Cycle:
 
     @property
     def is_final(self) -> bool:
-        """Whether another cycle would be no use: the node is ready, or an operator has to act."""
+        """Whether another cycle is pointless: the node is ready, or an operator has to act."""
         return self.is_ready or self.is_blocked
 
     @property
@@ -138,7 +138,7 @@ class Cycle:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether an operator has to act before the node gets further; a pause needs that, too."""
+        """Whether an operator has to act before the node can progress, as after a pause."""
         return bool(self.paused) or any(result.state == "blocked" for result in self.results)
 
     @property
@@ -147,7 +147,7 @@ class Cycle:
 
     @property
     def message(self) -> str:
-        """The node's status in one line: what blocks it, or what it waits for."""
+        """The node's status in one line, including what blocks it or what it waits for."""
         return self._describe(with_error=True)
 
     @property
@@ -189,7 +189,7 @@ class Cycle:
         return next((each.state for each in self.results if each.name == step.name), "held")
 
 
-ProgressCallback = Callable[[StepResult], None]  # is called with each new result of a step
+ProgressCallback = Callable[[StepResult], None]  # called with each new result of a step
 Apply = Callable[[Change, Host], None]  # makes a change: `apply_change`, or a test's substitute
 
 
@@ -223,12 +223,12 @@ def run_cycle(
     known: Mapping[str, StepResult] | None = None,
     paused: str = "",
 ) -> Cycle:
-    """Bring each step as far as it goes now; a step runs when all that it requires are done.
+    """Advance each step as far as possible; a step runs once all steps that it requires are done.
 
     `progress` is called whenever a step's state or message may have changed. `apply` makes each
-    change in place of `apply_change`. `known` has the results of steps that are still done, and
-    are skipped. `paused` says since when, by whom and why the node is paused: then nothing is
-    changed, and each step reports its state and what is due.
+    change in place of `apply_change`. `known` contains the results of steps that are still done,
+    and are skipped. `paused` describes since when, by whom and why the node is paused: then nothing
+    is changed, and each step reports its state and what is due.
 
     An error fails its step and holds the steps that require it. That includes a bug, because what
     other nodes write must never crash an agent.
@@ -257,7 +257,7 @@ def apply_change(change: Change, host: Host) -> None:
 
 
 class QuietRetries:
-    """Makes changes like `apply_change`, but does not log one in each round while it backs off."""
+    """Applies changes like `apply_change`, but does not log each retry of a postponed change."""
 
     def __init__(self) -> None:
         self._postponed: Change | None = None
@@ -284,7 +284,7 @@ def _run_step(
 ) -> StepResult:
     """Apply the changes of one step's plans until it asks for none.
 
-    `apply` is None on a paused node. Then the result says what is due, and only marker files are
+    `apply` is None on a paused node. Then the result reports what is due, and only marker files are
     written, in memory.
     """
     host = observed.host
@@ -297,7 +297,7 @@ def _run_step(
             if not plan.changes:
                 result = _result_without_changes(step, plan)
                 return replace(result, changes=changes_made)
-            observed.invalidate(plan.changes)  # before they are made, for one of them may fail
+            observed.invalidate(plan.changes)  # before they are applied, because one may fail
             if apply is None:
                 due_changes = [change for change in plan.changes if not is_marker(change)]
                 if due_changes:
@@ -369,8 +369,8 @@ def undo_steps(
 ) -> Cycle:
     """Restore the machine's original configuration, last step first, as far as each step can.
 
-    Steps without `undo` are left out. Nothing is held: a step that fails stops no other one.
-    No guard is asked, since the node has left its Swarm or has been drained.
+    Steps without `undo` are left out. Nothing is held: a step that fails does not stop the others.
+    The guards are skipped, because the node has left its Swarm or has been drained.
     """
     results = []
     for step in reversed(steps):
@@ -388,15 +388,15 @@ class Preview:
     """What one step would do now."""
 
     name: str
-    plan: Plan | None  # None: it failed, or a step it requires is not done, so nothing can be said
+    plan: Plan | None  # None: the step failed, or a step that it requires is not done
     error: str = ""  # why it failed
 
 
 def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Preview]:
     """Yield what a cycle would do here now, step by step; changes nothing.
 
-    A step is evaluated only if all that it requires are done: what it would do after their changes
-    cannot be known before they are made.
+    A step is evaluated only if all steps that it requires are done: its plan cannot be known until
+    their changes have been made.
     """
     plans: dict[str, Plan | None] = {}
     cached = cached_consul(cached_host(host))
@@ -418,10 +418,10 @@ def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Pr
 
 
 def exit_code(cycle: Cycle) -> Exit:
-    """Return how a verb ends after its last cycle.
+    """Return a command's exit code, given its last cycle.
 
-    A failure counts as waiting, because it may be transient: only what needs an operator is
-    BLOCKED.
+    A failure counts as waiting, because it may be transient: the code is BLOCKED only if an
+    operator has to act.
     """
     if cycle.is_ready:
         return Exit.OK

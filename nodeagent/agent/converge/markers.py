@@ -1,7 +1,7 @@
-"""Files by which a step remembers something from one round to the next, also across a kill.
+"""Marker files, in which a step keeps state between rounds, even if the agent is killed.
 
-`GracePeriod` records since when a fault is there, and `PendingReload` that a daemon has yet to read
-its files.
+`GracePeriod` records when a fault was first seen, and `PendingReload` records that a daemon has not
+yet read its changed files.
 """
 
 from __future__ import annotations
@@ -14,18 +14,15 @@ from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 
-# -- Acts on a fault only after it has persisted for a grace period, because many end by themselves.
-#
-# A marker file below /run holds since when the fault has been seen. So a restart of the agent does
-# not start the period again, and a reboot does.
-
 
 @frozen_dataclass
 class GracePeriod:
-    """A marker file as a step has observed it.
+    """The observed state of a grace period, after which a step acts on a persistent fault.
 
-    The file holds a time of the monotonic clock and, optionally, what the fault is:
-    `1000.000 web1`. Another fault starts the period again.
+    Many faults clear up without help. The marker file is below /run, so a reboot restarts the
+    period, and a restart of the agent does not. It contains the monotonic time at which the fault
+    was first seen and, optionally, the fault: `1000.000 web1`. A different fault restarts the
+    period.
     """
 
     marker: Path
@@ -60,7 +57,7 @@ class GracePeriod:
         return WriteFile(self.marker, content, 0o600)
 
     def clear(self) -> RemoveFile:
-        """Return the change that ends the period, which is due as soon as the fault is gone."""
+        """Return the change that ends the period. Apply it as soon as the fault is gone."""
         return RemoveFile(self.marker)
 
     def act_after(self, duration_s: float, *, fault: str, awaited: str, remedy: Change) -> Plan:
@@ -73,16 +70,14 @@ class GracePeriod:
         return change(self.clear(), remedy)  # after a kill between the two, it waits once more
 
 
-# -- Records that files have changed and a daemon has yet to read them.
-#
-# The agent can be killed between writing a file and the reload or restart that makes it take
-# effect. In the next round the file would look right, and nothing would be reloaded. So a marker
-# file below /run is written before the files, and removed after the reload.
-
-
 @frozen_dataclass
 class PendingReload:
-    """A marker file as a step has observed it."""
+    """The observed state of a marker for changed files that a daemon has not yet read.
+
+    The agent can be killed between writing a file and the reload or restart that makes it take
+    effect. In the next round the file would look right, and nothing would be reloaded. So a marker
+    file below /run is written before the files, and removed after the reload.
+    """
 
     marker: Path
     is_pending: bool = False
@@ -96,5 +91,5 @@ class PendingReload:
         return (WriteFile(self.marker, "", 0o600), *writes)
 
     def finish(self, *reloads: Change) -> tuple[Change, ...]:
-        """Return the changes that have the files read, and then remove the marker."""
+        """Return the changes that reload the daemon, and then remove the marker."""
         return (*reloads, RemoveFile(self.marker))

@@ -1,7 +1,7 @@
-"""Pausing a node: its agent keeps observing and reporting, and changes nothing.
+"""Pauses a node: its agent keeps observing and reporting, but changes nothing.
 
 `nodeagent pause` writes a file that survives reboots, and `resume` removes it. Each round of the
-agent reads it, and so must every verb that changes the node by itself (`refuse_if_paused`).
+agent reads it, and so must every command that changes the node directly (`refuse_if_paused`).
 
 A round holds the lock `paths.LOCK`. After writing the file, `begin` waits until no round is
 running, so that nothing changes any more once `nodeagent pause` has returned.
@@ -25,7 +25,7 @@ ROUND_TIMEOUT_S = 120.0  # for a running round to end; most take less than a sec
 
 @frozen_dataclass
 class Pause:
-    """Since when, by whom and why a node is paused; `str()` says all three."""
+    """Since when, by whom and why a node is paused; `str()` includes all three."""
 
     since: json_records.Seconds  # in s since 1970
     by: str
@@ -38,12 +38,12 @@ class Pause:
         return f"paused since {date} by {self.by}{reason}"
 
     def dump(self) -> str:
-        """Return what the file holds."""
+        """Return the content of the pause file."""
         return json_records.dump(self) + "\n"
 
 
 def read(files: Files) -> Pause | None:
-    """Return None when the node is not paused. A file that cannot be understood pauses it, too."""
+    """Return the pause, or None if the node is not paused. An invalid file also pauses the node."""
     text = files.read(paths.PAUSED)
     if text is None:
         return None
@@ -58,9 +58,9 @@ def describe(files: Files) -> str:
 
 
 def begin(host: Host, by: str, reason: str) -> Pause:
-    """Pause the node and return when no round is under way; one that is paused stays as it is.
+    """Pause the node, and return once no round is running. An existing pause is kept.
 
-    Raises HostError when a round has not ended after two minutes. The node is paused all the same.
+    Raises HostError when a round has not ended after two minutes. The node is paused anyway.
     """
     pause = read(host.files)
     if pause is None:
@@ -73,9 +73,9 @@ def begin(host: Host, by: str, reason: str) -> Pause:
 
 @contextlib.contextmanager
 def between_rounds(host: Host) -> Iterator[None]:
-    """Keep every agent on this machine from beginning a round, as long as the block runs.
+    """Prevent every agent on this machine from starting a round while the block runs.
 
-    Raises HostError when a round that is under way has not ended after two minutes.
+    Raises HostError when a running round has not ended after two minutes.
     """
     error = HostError("wait for", "the agent", "its round has not ended in two minutes")
     with polling.file_lock(host, paths.LOCK, timeout_s=ROUND_TIMEOUT_S, on_timeout=error):

@@ -1,8 +1,8 @@
-"""What a step is, and the plan that it answers with.
+"""The types of a step, and of the plan that it returns.
 
 A step compares one part of the machine with the spec: `observe` reads the present state, and `diff`
-turns it into a `Plan`. `agent/converge/cycle.py` applies the plan's changes and asks the step
-again, until it answers `done`. Write plans with the four functions here:
+turns it into a `Plan`. `agent/converge/cycle.py` applies the plan's changes and runs the step
+again, until it returns `done`. Write plans with the four functions here:
 
     return change(WriteFile(path, text, 0o644))           # something is to be changed
     return wait("a leader in Consul")                     # somebody else has to act first
@@ -23,8 +23,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.spec import NodeSpec
 
-#: What the `fix` of a blocked step does, for `diagnose`; shared/fixes.py has the risks. Advice that
-#: leaves the commands to the owner is `unknown`.
+#: The effect of a blocked step's `fix`, for `diagnose`; shared/fixes.py defines the risks. Advice
+#: that leaves the commands to the owner is `unknown`.
 FixEffect = Literal[
     "shows-log", "safe", "restarts", "restarts-engine", "stops", "unknown", "loses-data"
 ]
@@ -32,20 +32,20 @@ FixEffect = Literal[
 
 @frozen_dataclass
 class Plan:
-    """A step's answer. One of `changes`, `waits_for` and `blocked` is set, or none: it is done."""
+    """A step's result. One of `changes`, `waits_for` and `blocked` is set, or none if done."""
 
     changes: tuple[Change, ...] = ()
     waits_for: str = ""
     blocked: str = ""
     fix: str = ""  # what the operator can do about `blocked`
     fix_effect: FixEffect = "unknown"
-    summary: str = ""  # what is true, when nothing is left to do
-    is_pending: bool = False  # this node is done; others are not, so the step is soon asked again
+    summary: str = ""  # describes the state when nothing is left to do
+    is_pending: bool = False  # done on this node but not on others, so it soon runs again
     notice: str = ""  # shown in the status line of the whole node, though the step is done
     detail: str = ""  # the end of `summary` that `code` stands for
     code: ReasonCode = ""
-    # Set by a step that only awaits another node's answer, and has changed nothing that concerns
-    # other steps. It is asked again after this time at the earliest, unless there is an event.
+    # Set by a step that only waits for another node's answer, and has changed nothing that affects
+    # other steps. The step runs again after this time at the earliest, unless there is an event.
     poll_s: float = 0.0
 
     @property
@@ -54,17 +54,17 @@ class Plan:
 
 
 def change(*changes: Change, code: ReasonCode = "") -> Plan:
-    """These changes are to be applied, in this order; a kill may come after any of them."""
+    """Return a plan that applies these changes in order; a kill may come after any of them."""
     return Plan(changes=changes, code=code)
 
 
 def wait(awaited: str, *, code: ReasonCode = "", poll_s: float = 0.0) -> Plan:
-    """Somebody or something else has to come first; `awaited` completes "waits for …"."""
+    """Return a plan that waits for another node or program; `awaited` completes "waits for …"."""
     return Plan(waits_for=awaited, code=code, poll_s=poll_s)
 
 
 def block(problem: str, *, fix: str, effect: FixEffect = "unknown", code: ReasonCode = "") -> Plan:
-    """The node cannot go on before an operator has acted; `fix` says what to do."""
+    """Return a plan that blocks the node until an operator has acted; `fix` describes how."""
     return Plan(blocked=problem, fix=fix, fix_effect=effect, code=code)
 
 
@@ -77,7 +77,7 @@ def done(
     code: ReasonCode = "",
     poll_s: float = 0.0,
 ) -> Plan:
-    """Everything is as it should be; `status` shows `summary` for the step, and then `detail`."""
+    """Return a plan with nothing to do; `status` shows the step's `summary`, then `detail`."""
     if detail:
         summary = f"{summary}; {detail}"
     return Plan(
@@ -98,18 +98,19 @@ Wrapped = TypeVar("Wrapped")
 class Step(Generic[Observed]):
     """One part of a node that is brought in line with the spec.
 
-    `observe` reads from the host and changes nothing. `diff` and `undo` get what it returned, and
-    no host: their plan follows from the spec and that state alone, so tests need no machine.
+    `observe` reads from the host and changes nothing. `diff` and `undo` receive its result, and no
+    host: their plan follows from the spec and that state alone, so tests need no machine.
     """
 
     name: str
-    requires: tuple[str, ...]  # names of earlier steps that must be done before this one is asked
+    requires: tuple[str, ...]  # the earlier steps that must be done before this step runs
     observe: Callable[[NodeSpec, Host], Observed]
     diff: Callable[[NodeSpec, Observed], Plan]
-    undo: Callable[[NodeSpec, Observed], Plan] | None = None  # restores what the owner had
+    undo: Callable[[NodeSpec, Observed], Plan] | None = None  # restores the owner's configuration
     is_vital: bool = True  # False: an error in this step is retried, and the node is ready anyway
     is_in_status_line: bool = False  # its summary is part of the status line of a ready node
-    # Returns the plan of `diff`, or another one if it must not be carried out now. It only reads.
+    # Returns the plan of `diff`, or a replacement if that plan must not be carried out now. It only
+    # reads.
     guard: Callable[[NodeSpec, Host, Plan], Plan] = lambda _spec, _host, plan: plan
 
     def wrap(
@@ -118,7 +119,7 @@ class Step(Generic[Observed]):
         diff: Callable[[NodeSpec, Wrapped], Plan],
         undo: Callable[[NodeSpec, Wrapped], Plan],
     ) -> Step[Wrapped]:
-        """Return this step with other functions; it has an `undo` only if it had one."""
+        """Return this step with different functions; `undo` is used only if the step had one."""
         return Step(
             self.name,
             self.requires,

@@ -2,8 +2,8 @@
 
 A step calls `observe_unit` in its `observe`, and begins its `diff` with `ensure_running`. That
 returns the plan for the first thing that is missing, or None when the unit runs and the step's own
-work can begin. The plans block where only an operator can help: for a unit that is masked, missing
-or failing.
+work can begin. The plans block if only an operator can help: on a unit that is masked, missing or
+failing.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ def ensure_running(
 ) -> Plan | None:
     """Return the next plan towards a running unit; None if it runs.
 
-    `journal` has the lines that `observe_unit` returned. With `at_boot` the unit is also enabled.
+    `journal` contains the lines that `observe_unit` returned. With `at_boot` the unit is also
+    enabled.
     """
     missing = block_if_unavailable(name, unit)
     if missing:
@@ -48,7 +49,7 @@ def ensure_running(
 
 
 def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
-    """Return a block if systemd has no such unit, or must not start it; None if it can."""
+    """Return a block if the unit is missing or masked; otherwise None."""
     if unit.load == "masked":
         return block(f"{name} is masked", fix=unmask_command(name, unit.enabled), effect="safe")
     if not unit.exists:
@@ -66,7 +67,7 @@ def unmask_command(name: str, file_state: str) -> str:
 
 
 def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
-    """Return a block with the last line of a unit that has failed; None if it has not."""
+    """Return a block that quotes a failed unit's last journal line; None if it has not failed."""
     if not unit.has_failed:
         return None
     last_line = f": {journal[-1]}" if journal else ""

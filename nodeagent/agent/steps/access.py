@@ -6,7 +6,7 @@ name has no token yet, and grants it rights to that node alone; from then on the
 Rotated secrets also reach every node through Consul. Each node reports which ones it uses, and
 `nodeagent secrets rotate` waits for that.
 
-`_request_token` is a worker's part, and `_server_changes` a server's.
+`_request_token` implements the worker's side, and `_server_changes` the server's.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def find_live_member(members: Iterable[Member], name: str) -> Member | None:
 
 @frozen_dataclass
 class OpenTokenRequests:
-    """What this server is to do about the requests now."""
+    """The token requests that this server should answer now, or still leaves to the leader."""
 
     to_answer: tuple[ReceivedTokenRequest, ...] = ()
     grace_left_s: float = 0.0  # for how long the unanswered requests are still left to the leader
@@ -90,7 +90,7 @@ class AccessState:
     is_engine_port_up_to_date: bool = True  # it uses the CAs of these secrets
     newer_secrets: Secret | None = None  # a newer text of secrets.json, from Consul
     problem: str = ""  # why the secrets in Consul cannot be used
-    # Read on a server alone:
+    # Read only on a server:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
     requests: OpenTokenRequests = OpenTokenRequests()
@@ -174,7 +174,7 @@ def _are_secrets_in_use(host: Host, loaded: LoadedSecrets, node_token: Secret | 
 
 
 def diff(spec: NodeSpec, state: AccessState) -> Plan:
-    """Get this node the cluster's current secrets and its own token; servers admit the others."""
+    """Give this node the current secrets and its own token; on a server, also admit workers."""
     if state.loaded is None:
         return done("security is off: whoever reaches Consul may do everything there")
     assert state.own_tokens is not None
@@ -212,7 +212,7 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
 
 
 def _is_admitted(own_tokens: NodeTokens, worker_secrets: WorkerSecrets) -> bool:
-    """Whether this worker has a token of the generation that its secrets name."""
+    """Whether this worker has a token of the generation that its secrets specify."""
     generation = worker_secrets.generation
     return own_tokens.in_use == generation and generation in own_tokens.tokens
 
@@ -358,13 +358,9 @@ def _decide_admission(
     return ADMITTED
 
 
-# -- Finds the workers' token requests in Consul that this server should answer.
-#
-# Any server can answer. But unsealing a request takes a helper process with the keys, and servers
-# that create the same token at the same time make each other fail. So the other servers leave a new
-# request to Consul's leader for a grace period.
+# -- Finding token requests
 
-# For how long a request is left to the leader, whose agent may be stopped or paused.
+# How long a request is left to the leader, whose agent may be stopped or paused.
 LEADER_GRACE_S = 2.0
 # Added for each further request: servers that help would repeat the leader's work and slow it down.
 LEADER_GRACE_PER_REQUEST_S = 0.5
@@ -389,7 +385,12 @@ def _observe_requests(
     entries: Entries,
     members: Iterable[Member],
 ) -> OpenTokenRequests:
-    """Unseal the requests that this server should answer now."""
+    """Unseal the requests that this server should answer now.
+
+    Any server can answer. But unsealing a request takes a helper process with the keys, and servers
+    that create the same token at the same time make each other fail. So the other servers leave a
+    new request to Consul's leader for a grace period.
+    """
     found = list(_requests_of_live_members(spec, entries, members))
     unanswered = [request for request in found if not request.content.answer]
     requests = _leave_to_leader(spec, host, unanswered) if unanswered else OpenTokenRequests()
@@ -432,8 +433,8 @@ def _requests_of_live_members(
 ) -> Iterator[ReceivedTokenRequest]:
     """Yield the requests of live members that are not granted yet.
 
-    Anybody can write a request, under any name and any number of times. Those that are not a
-    member's cost neither time nor lines in the log.
+    Anybody can write a request, under any name and any number of times. Requests from non-members
+    are skipped, so that they cost neither time nor log lines.
     """
     living_nodes = {member.name for member in members if member.alive}
     for key, entry in entries.items():

@@ -1,7 +1,11 @@
 """Consul's ACLs in this cluster: the policies, the tokens, and how servers create and delete them.
 
-The step `quorum` creates what the whole cluster shares, `access` and `signing` what one node needs,
-and `members` deletes that again.
+The step `quorum` creates the policies and tokens that the whole cluster shares. `access` and
+`signing` create those of a single node, and `members` deletes them when the node is removed.
+
+A token's description states its purpose, and its accessor ID derives from the description. The
+descriptions are `nodeagent GENERATION server|enrolment`, `nodeagent GENERATION node NODE REQUEST`
+and `nodeagent engine NODE REQUEST`. A generation is named after the seed of its tokens.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# -- Creates the cluster's ACL policies and shared tokens, as a server's part of the step `quorum`.
+# -- Cluster-wide ACLs
 
 
 @frozen_dataclass
@@ -50,13 +54,14 @@ class AclState:
     tokens: Mapping[str, Token]  # by accessor
     shared_tokens: tuple[Token, ...]  # they derive from the secrets, and have to exist
     stale_tokens: tuple[Token, ...]  # they have to be deleted
-    secrets_index: int = 0  # of the servers' secrets in Consul, by which they are stale
+    secrets_index: int = 0  # of the servers' secrets in Consul, which made them stale
 
 
 def observe_acls(spec: NodeSpec, host: Host) -> AclState:
-    """A server that lacks the newest secrets of a rotation changes no token.
+    """Read Consul's policies and tokens, and work out which tokens have to change.
 
-    It would take the other servers' new tokens for stale ones, and create revoked ones again.
+    A server that lacks the newest secrets of a rotation changes no token. It would mistake the
+    other servers' new tokens for stale ones, and recreate revoked tokens.
     """
     loaded, _ = secrets.read_node_secrets(spec, host)
     own_secrets = loaded.secrets
@@ -110,7 +115,7 @@ def cluster_acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
     return changes
 
 
-# -- Consul's ACL policies: what everybody, new workers, workers, Engines and containers may do.
+# -- Policies
 
 MANAGEMENT_POLICY = "global-management"  # Consul's own policy, which allows everything
 # With fewer rights Consul's DNS answers that there is no such name.
@@ -118,7 +123,7 @@ PUBLIC_READ_RULES = (
     ("node_prefix", "", "read"),
     ("service_prefix", "", "read"),
 )
-NAME_PREFIX = "nodeagent"  # begins the names of our policies and the descriptions of our tokens
+NAME_PREFIX = "nodeagent"  # starts the names of our policies and the descriptions of our tokens
 
 
 def wanted_cluster_policies(spec: NodeSpec) -> tuple[Policy, ...]:
@@ -188,16 +193,12 @@ def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
     return Policy(f"{NAME_PREFIX}-{spec.cluster}-engine-{node}", rules)
 
 
-# -- The cluster's ACL tokens in Consul: their descriptions, their holders, and which are stale.
-#
-# A token's description says what it is for, and its accessor ID derives from that: `nodeagent
-# GENERATION server|enrolment`, `nodeagent GENERATION node NODE REQUEST` and `nodeagent engine NODE
-# REQUEST`. A generation is named after the seed of its tokens.
+# -- Tokens
 
 ANONYMOUS_ACCESSOR = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
 # Consul's own descriptions of the token that it makes from `acl.tokens.master`, 1.8 and later.
 MASTER_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
-# Of Engines' tokens, which are exempt from token rotation.
+# Starts the descriptions of Engines' tokens, which are exempt from token rotation.
 ENGINE_TOKEN_PREFIX = f"{NAME_PREFIX} engine"
 _ACCESSOR_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # arbitrary
 Tokens = Mapping[str, Token]  # Consul's, by accessor
@@ -259,7 +260,7 @@ def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tu
 
 
 def accessor_id(spec: NodeSpec, description: str) -> str:
-    """Return a token's accessor ID. All servers derive the same, so it is created only once."""
+    """Return a token's accessor ID. All servers derive the same ID, so it is created only once."""
     return str(uuid.uuid5(_ACCESSOR_NAMESPACE, f"{spec.cluster} {description}"))
 
 
@@ -287,13 +288,13 @@ def stale_tokens(
             yield token
 
 
-# -- Releases a node's name, by deleting its tokens, its policies and its keys in Consul.
+# -- Releasing a node's name
 
 
 def forget_now(spec: Spec, host: Host, node: str, say: Callable[[str], None]) -> None:
     """Revoke a node's tokens, so that a machine of this name can request new ones.
 
-    Raises UsageError where no machine of this name has any.
+    Raises UsageError if no machine of this name has a token.
     """
     consul = host.consul
     entries = consul.get(spec.key_prefix)
@@ -317,8 +318,8 @@ def forget_node(
     """Return the changes that release a node's name, so that another machine can get tokens for it.
 
     The order matters. Without its token the node cannot write another request, and without a
-    request no server creates its Engine's token again. The keys that say that the node is to be
-    forgotten are deleted last.
+    request no server creates its Engine's token again. The keys that mark the node for removal are
+    deleted last.
     """
     keys = KvKeys(spec.key_prefix)
     request_keys = (keys.first_token_request(node), keys.engine_request(node))
@@ -344,7 +345,7 @@ def forget_node(
 
 
 def _other_node_keys(keys: KvKeys, node: str, entries: Entries) -> tuple[str, ...]:
-    """Return a node's KV keys other than its requests; the one that says it is gone comes last."""
+    """Return a node's KV keys other than its requests; its absence record comes last."""
     own_prefix = keys.node_prefix(node)
     request_key = keys.engine_request(node)
     last_keys = (

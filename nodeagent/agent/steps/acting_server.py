@@ -1,6 +1,10 @@
 """Chooses the one server that acts for the cluster, and observes the other nodes from there.
 
-The steps `members`, `labels`, `drain` and `updates` all begin with this.
+The steps `members`, `labels`, `drain` and `updates` all begin with this. The acting server is the
+first by name among the servers that have a vote and whose own check passes.
+
+`MembersState` combines four sources, because each alone can be wrong about a node: Consul's gossip
+pool, the checks in Consul's catalogue, the Swarm's node list, and Consul's KV store.
 """
 
 from __future__ import annotations
@@ -25,15 +29,13 @@ from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-# -- Chooses the one server that acts for the cluster, and observes the nodes from it.
-#
-# The acting server is the first by name of those that have a vote and whose own check passes.
+# -- Observation
 
 
 def observe_nodes(
     spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
 ) -> MembersState:
-    """Add what the nodes have registered, the cluster's record and the Swarm's list of nodes."""
+    """Add the nodes' registrations, the cluster's keys in Consul and the Swarm's node list."""
     return replace(
         state,
         registered=host.consul.registrations(NODE_SERVICE),
@@ -45,8 +47,8 @@ def observe_nodes(
 def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
     """Return the cluster's state on the server that handles drains and labels; else None.
 
-    That server is chosen like the acting one, but among those whose release supports both. A
-    classic Swarm has none.
+    That server is chosen like the acting server, but among the servers whose release supports both.
+    A classic Swarm has no such server.
     """
     if not spec.is_server:
         return None
@@ -81,11 +83,7 @@ def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
     return replace(state, acting=acting, has_vote=has_vote)
 
 
-# -- What a server knows of the cluster's other nodes, for the step `members`.
-#
-# Four sources are compared, because each alone can be wrong about a node: Consul's gossip pool, the
-# checks in Consul's catalogue, the Swarm's list of its nodes, and Consul's KV store. The functions
-# here only read that state; `members.py` collects it.
+# -- Queries
 
 
 @frozen_dataclass
@@ -102,11 +100,11 @@ class MembersState:
     entries: Entries = field(default_factory=dict)  # the cluster's keys in Consul's KV
     swarm: tuple[SwarmNode, ...] = ()  # none in a classic Swarm
     token_holders: frozenset[str] | None = None  # workers with a token; None without security
-    # See members.py.
+    # When the Swarm began to list nodes wrongly: see `members.reconnect_falsely_down`.
     stale_status: GracePeriod = GracePeriod(paths.STALE_NODE_STATUS)
 
     now: float = 0.0  # in s since 1970
-    catalogue: Mapping[str, str] = field(default_factory=dict)  # the id each was registered under
+    catalogue: Mapping[str, str] = field(default_factory=dict)  # each node's registered id
     failed_foreign_members: tuple[str, ...] = ()  # in gossip, but not nodes, and without services
     join_tokens: tuple[Secret, ...] = ()  # the Swarm's, a worker's first; none for a classic one
     min_quorum: int = 0  # how many voters Consul keeps, dead ones included

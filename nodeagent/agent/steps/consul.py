@@ -7,9 +7,9 @@ systemd for `binary`, and systemd with the binary from an image for `unit`.
 hang, a full disk, and a server that was down for too long to start. Then come the binary or image,
 the configuration and the start, and last the files that a running Consul can reload.
 
-- A running Consul is restarted only for another binary or configuration, or because it hangs: on a
-  server, a restart may cost the cluster its leader. consul_config.py says which changes are worth
-  it.
+- A running Consul is restarted only for a different binary or configuration, or because it hangs:
+  on a server, a restart may cost the cluster its leader. consul_config.py decides which changes are
+  worth a restart.
 - The running Consul's binary validates a new configuration before it replaces the old one.
 - Another Consul on this machine is left alone, and the step blocks.
 """
@@ -68,11 +68,11 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import Consul
 from nodeagent.spec.spec import NodeSpec
 
-# So many restarts by the System Engine are a crash loop; one may be an accident.
+# This many restarts by the System Engine count as a crash loop; a single one may be an accident.
 CRASH_LOOP_RESTARTS = 3
 
 
-# -- observing
+# -- Observation
 
 
 def observe(spec: NodeSpec, host: Host) -> ConsulState:
@@ -168,7 +168,7 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
         return dataclasses.replace(state, hang=SYSTEM_ENGINE)
 
 
-# -- planning
+# -- Planning
 
 
 def diff(spec: NodeSpec, state: ConsulState) -> Plan:
@@ -287,7 +287,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
 
 
 def _replace_config(state: ConsulState, config: str) -> Plan:
-    """Write the configuration, so that no Consul goes on running with the old one.
+    """Write the configuration, so that no Consul keeps running with the old one.
 
     A Consul that does not answer may be in a crash loop. Then systemd can start it between the
     observation and the write, and no marker names that invocation. Consul 1.8 reads its files twice
@@ -318,7 +318,7 @@ def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None
     return change(write, DaemonReload())
 
 
-# -- upgrades
+# -- Upgrades
 
 
 def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
@@ -355,7 +355,7 @@ def _container_image(container: ContainerState) -> str:
     return image[1] if image else ""
 
 
-# -- the running Consul
+# -- The running Consul
 
 
 def _await_answer_and_reload(spec: NodeSpec, state: ConsulState) -> Plan:
@@ -424,11 +424,11 @@ def _running_version(state: ConsulState) -> str:
     return state.agent.version if state.agent else ""
 
 
-# -- Has `consul validate` check a new configuration before it replaces the one that works.
+# -- Validation
 
 
 def _with_validation_result(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
-    """Add the result of `consul validate` for a new configuration, with which Consul might fail.
+    """Add the result of `consul validate` for a new configuration, which might be invalid.
 
     The command is run once `_validate_new_config` has written the candidate file.
     """
@@ -454,7 +454,7 @@ def _with_validation_result(spec: NodeSpec, state: ConsulState, host: Host) -> C
 
 
 def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
-    """Have the running Consul's binary validate a new configuration before it replaces the old one.
+    """Validate a new configuration with the running Consul's binary before it replaces the old one.
 
     Returns None if it is valid or needs no validation: the very first configuration is tested by
     starting Consul, and there is nothing to lose.
@@ -471,18 +471,14 @@ def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
     )
 
 
-# -- Keeps a server from an upgrade of Consul that is too large, or too early for the others.
-#
-# Each node installs the version in its spec by itself, one after another, so for a while both
-# versions run. All limits here concern servers, because workers only forward requests to them. The
-# test campaign `updates` upgrades whole clusters.
+# -- Upgrade limits
 
 # With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
 # cannot read. That server panics at once and at each start, until it is upgraded, too.
 WRITES_NEW_RECORDS: Version = (1, 14)
 READS_NEW_RECORDS: Version = (1, 9)
-# HashiCorp's next version for upgrades from 1.8 and 1.9; it has run in a cluster with 1.8.7, and
-# with 1.20.
+# HashiCorp's intermediate version for upgrades from 1.8 and 1.9; it was tested in a cluster with
+# 1.8.7, and with 1.20.
 INTERMEDIATE_VERSION = "1.10.12"
 # "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
 # (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
@@ -496,6 +492,10 @@ def check_upgrade_path(
     """Return a wait or a block if a server cannot upgrade to the spec's version yet, or None.
 
     `running` is the version of this node's Consul, or "" if that is not known.
+
+    Each node installs the version in its own spec, one node after another, so both versions run
+    side by side for a while. All limits concern servers, because workers only forward requests to
+    them. The test campaign `updates` upgrades whole clusters.
     """
     target = requested_version(consul)
     own = parse(running)
@@ -564,7 +564,7 @@ def skips_too_many_versions(version: Version, target: Version) -> bool:
     return target > furthest_upgrade(version)
 
 
-# -- Restarts a Consul or a System Engine that hangs, or a Consul that has read outdated keys.
+# -- Hangs and outdated keys
 
 # The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
 CONSUL = "Consul"
@@ -572,7 +572,7 @@ SYSTEM_ENGINE = "the System Engine"
 # Consul has loaded another recovery token than the one in its files, because node-token.json was
 # replaced after its start. It then denies every request to reload them.
 OUTDATED_KEYS = "Consul's keys"
-# For how long Consul or the System Engine may hang before it is restarted. By then a request that
+# How long Consul or the System Engine may hang before it is restarted. By then a request that
 # depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
 HANG_GRACE_S = 180.0
 OUTDATED_KEYS_GRACE_S = 20.0
@@ -602,9 +602,9 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)
 
 
-# -- Lets a Consul server start after it was off for a week or more, which Consul would refuse.
+# -- Long downtime
 
-# Since 1.15, a server does not start if this file says that it was down for a week, even if it is
+# Since 1.15, a server does not start if this file shows that it was down for a week, even if it is
 # the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
 # start if a power cut has left the file empty. The file can safely be removed: a server that was
 # replaced meanwhile has lost its vote anyway.

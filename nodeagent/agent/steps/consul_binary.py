@@ -1,7 +1,8 @@
-"""Gets Consul's binary or image onto this node, and chooses what runs it.
+"""Installs Consul's binary or image on this node, and chooses what runs it.
 
 `resolve_runtime` chooses between systemd and the System Engine. `install_image_or_binary` then
-plans the download, and the changes further down extract the binary from an image.
+plans the download, from an archive, another server or a registry. `ExtractConsulBinary` takes the
+binary out of an image, so that systemd can run it.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.keys import Consul, Swarm, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# -- Installs Consul's binary or image: from an archive, from another server, or from a registry.
+# -- Installation
 
 
 def find_image_archive(spec: NodeSpec, host: Host) -> Path | None:
-    """Return the archive of the spec's image, whether the spec names it or this node pulled it."""
+    """Return the archive of the spec's image: the one in the spec, or one that was pulled."""
     named = archive_path(spec)
     if host.files.exists(named):
         return named
@@ -49,7 +50,7 @@ def mark_for_restart(state: ConsulState) -> list[Change]:
     """Return the write that marks the unit's present invocation for a restart, if it is active.
 
     It has to come before the change that needs the restart. Unlike a `PendingReload`, the marker
-    names the invocation, so a kill after the restart does not cause a second one.
+    identifies the invocation, so a kill after the restart does not cause a second one.
     """
     if not state.unit.is_active:
         return []
@@ -124,18 +125,10 @@ def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     return change(get_image)
 
 
-# -- Chooses what runs a node's Consul where the spec says `consul.runtime: container`.
-#
-# A classic Swarm has containers of its own, and therefore an Engine for them, the System Engine,
-# which also runs Consul. On other nodes systemd runs the binary from the image, which saves a
-# second Docker daemon.
-#
-# A Consul that already runs in the System Engine is not restarted for this, because a server may be
-# the cluster's leader: it moves to systemd at the machine's next boot. An older nodeagent can run
-# Consul only in the System Engine. When it starts that, `DROP_IN` stops Consul's own unit.
+# -- Choosing the runtime
 
-# It also loads the image's archive, which is named by its digest, so that a downgrade needs no
-# registry.
+# The drop-in for the System Engine's unit: see `resolve_runtime`. It also loads the image's
+# archive, which is named by its digest, so that a downgrade needs no registry.
 DROP_IN = f"""\
 # Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
 # Engine, as older releases do, has Consul run in it until the next boot.
@@ -147,7 +140,16 @@ ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
 
 
 def resolve_runtime(spec: Spec, host: Host) -> Spec:
-    """Return the spec with the runtime `unit` if systemd is to run the image's binary."""
+    """Return the spec with the runtime `unit` if systemd is to run the image's binary.
+
+    This matters only if the spec has `consul.runtime: container`. A classic Swarm has containers of
+    its own, and therefore an Engine for them, the System Engine, which also runs Consul. On other
+    nodes systemd runs the binary from the image, which saves a second Docker daemon.
+
+    A Consul that already runs in the System Engine is not restarted for this, because a server may
+    be the cluster's leader: it moves to systemd at the machine's next boot. An older nodeagent can
+    run Consul only in the System Engine. When it starts that, `DROP_IN` stops Consul's own unit.
+    """
     if spec.consul.runtime != "container" or _is_in_system_engine(spec, host):
         return spec
     return spec.with_consul_under_systemd()
@@ -174,8 +176,7 @@ def stays_in_system_engine(spec: Spec, host: Host) -> bool:
 def drop_in_change(spec: Spec, host: Host) -> WriteFile | None:
     """Return the change that writes DROP_IN, if an agent with this spec would make it.
 
-    The drop-in needs a daemon-reload, which `install` and `bake` save the agent by writing it
-    early.
+    `install` and `bake` write the drop-in early, which saves the agent a daemon-reload.
     """
     is_there = host.files.read(paths.SYSTEM_ENGINE_DROP_IN) == DROP_IN
     if is_there or resolve_runtime(spec, host).consul.runtime != "unit":
@@ -183,9 +184,7 @@ def drop_in_change(spec: Spec, host: Host) -> WriteFile | None:
     return WriteFile(paths.SYSTEM_ENGINE_DROP_IN, DROP_IN, 0o644)
 
 
-# -- The changes that let systemd run Consul's binary from its image, without a container.
-#
-# `resolve_runtime` decides when that is done.
+# -- The binary from an image
 
 log = logging.getLogger(__name__)
 
@@ -194,13 +193,13 @@ log = logging.getLogger(__name__)
 NEEDS_ITS_IMAGE = "needs-its-image"
 # Where a new binary is tested, under the same file name, before it replaces the present one.
 _CANDIDATE_BINARY = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name
-# Says which archive and image that binary is from, and the image's id, until it has been tested.
+# Records which archive and image that binary is from, and the image's id, until it has been tested.
 _CANDIDATE_SOURCE = paths.RUN / "consul-candidate"
 
 
 @frozen_dataclass
 class _ArchiveRecord:
-    """The contents of paths.CONSUL_ARCHIVE: which archive has which image of Consul."""
+    """The contents of paths.CONSUL_ARCHIVE: an image of Consul, and the digest of its archive."""
 
     image: str
     sha256: str
@@ -231,7 +230,7 @@ def store_archive(host: Host, image: str, file: Path) -> str:
 
 
 def _record_archive(host: Host, image: str, digest: str) -> None:
-    """Record which archive has Consul's image, and remove the previous archive."""
+    """Record which archive contains Consul's image, and remove the previous archive."""
     _, old_digest = recorded_archive(host)
     if old_digest not in ("", digest):
         host.files.remove(paths.IMAGES / old_digest)
@@ -239,7 +238,7 @@ def _record_archive(host: Host, image: str, digest: str) -> None:
 
 
 def _archive_record(image: str, digest: str) -> WriteFile:
-    """Return the change that records which archive has Consul's image."""
+    """Return the change that records which archive contains Consul's image."""
     text = json_records.dump(_ArchiveRecord(image, digest)) + "\n"
     return WriteFile(paths.CONSUL_ARCHIVE, text, 0o600)
 
@@ -324,9 +323,9 @@ def installed_version(consul: Consul, host: Host) -> str:
 
 @frozen_dataclass
 class LeaveSystemEngine:
-    """Have systemd run Consul from the next boot on; until then it stays in the System Engine.
+    """Make systemd run Consul from the next boot on; until then it stays in the System Engine.
 
-    If that fails, it is tried again after that boot: the node works equally well either way.
+    If that fails, it is retried after that boot: the node works equally well either way.
     """
 
     image: str
@@ -355,7 +354,7 @@ def _needs_its_image(host: Host, image: str) -> bool:
     return host.files.read(paths.CONSUL_BINARY_SOURCE) == f"{image} {NEEDS_ITS_IMAGE}"
 
 
-# -- Chooses where the image of Consul or of classic Swarm comes from: archive, server or registry.
+# -- Image sources
 
 
 def load_or_fetch_image(

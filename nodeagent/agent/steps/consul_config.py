@@ -1,11 +1,11 @@
 """Renders Consul's configuration for a node, and defines the container that it runs in.
 
-`render` returns what a new node gets. `render_for_node` returns what this node should have, which
-keeps differences that are not worth a restart of a running Consul. Keys, tokens and recursors are
-in separate files in the same directory, which Consul reads again on a reload.
+`render` returns the configuration for a new node. `render_for_node` returns the configuration for
+this node, and tolerates differences that are not worth a restart of a running Consul. Keys, tokens
+and recursors are in separate files in the same directory, which Consul reads again on a reload.
 
 Consul refuses to start if there is a key that it does not know. The names here are those of 1.8,
-and `_config_for_version` gives those of later versions.
+and `_config_for_version` renames them for later versions.
 """
 
 from __future__ import annotations
@@ -139,7 +139,8 @@ def _security_settings(directory: str) -> dict[str, Any]:
 def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
     """Return the configuration that this node should have.
 
-    That is the present one if the difference is no reason to restart a running Consul.
+    That is the current configuration if the difference does not justify restarting a running
+    Consul.
     """
     current = _render_keeping_bootstrap_keys(spec, state)
     if state.config in (None, current):
@@ -154,7 +155,7 @@ def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
 
 
 def differs_only_in_join(spec: NodeSpec, state: ConsulState) -> bool:
-    """Whether the node's configuration is outdated, but only in whom Consul joins at its start."""
+    """Whether the node's configuration is outdated only in `retry_join`."""
     try:
         present = json_text.parse(state.config or "")
         wanted = json_text.parse(render_for_node(spec, state))
@@ -292,12 +293,7 @@ def as_json(config: dict[str, Any]) -> str:
     return json.dumps(config, indent=2) + "\n"
 
 
-# -- Gives consul.json and keys.json the key names of the installed Consul's own manual.
-#
-# Both files are rendered with the names of 1.8. Later versions have deprecated some of them, and no
-# version starts with a key that it does not know. The version is the one that the binary printed at
-# its installation, since a tag need not be true. So names change only with the binary, and never
-# restart a Consul by themselves. A Consul in the System Engine keeps the names of 1.8.
+# -- Key names by version
 
 # https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/acl
 _TOKENS_RENAMED_IN = (1, 11)
@@ -315,7 +311,14 @@ _TLS_SECTIONS = {
 
 
 def _config_for_version(config: dict[str, Any], version: str) -> dict[str, Any]:
-    """Return the content of consul.json with this version's names."""
+    """Return the content of consul.json with this version's names.
+
+    consul.json and keys.json are rendered with the names of 1.8. Later versions have deprecated
+    some of them, and no version starts with a key that it does not know. The version is the one
+    that the binary printed when it was installed, because an image's tag may be wrong. So the names
+    change only with the binary, and never cause a restart on their own. A Consul in the System
+    Engine keeps the names of 1.8.
+    """
     if not is_at_least(version, _TLS_MOVED_IN):
         return config
     renamed: dict[str, Any] = {}
@@ -328,7 +331,7 @@ def _config_for_version(config: dict[str, Any], version: str) -> dict[str, Any]:
 
 
 def keys_for_version(text: str, version: str) -> str:
-    """Return the text of keys.json with this version's names; a damaged one as it is."""
+    """Return the text of keys.json with this version's names; damaged text stays unchanged."""
     names = _TOKEN_NAMES
     if not is_at_least(version, _TOKENS_RENAMED_IN):
         names = {new: old for old, new in names.items()}
@@ -342,8 +345,8 @@ def keys_for_version(text: str, version: str) -> str:
 
 
 # With less free disk space Consul keeps running, but soon stores none of the cluster's writes, and
-# says so only in its log. Since 1.20 a server allocates this much for each segment of its Raft log
-# (hashicorp/raft-wal, DefaultSegmentSize).
+# reports that only in its log. Since 1.20 a server allocates this much for each segment of its Raft
+# log (hashicorp/raft-wal, DefaultSegmentSize).
 MIN_FREE_BYTES = 1 << 26
 
 
@@ -351,28 +354,26 @@ MIN_FREE_BYTES = 1 << 26
 class MetadataAccessState:
     """The drop-in, and whether this machine needs it for DNS."""
 
-    is_dns_server: bool = False  # resolv.conf names the metadata service's address
+    is_dns_server: bool = False  # resolv.conf lists the metadata service's address
     drop_in: str | None = None
     daemon_reload: PendingReload = PendingReload(paths.CONSUL_DROP_IN_PENDING)
 
 
-# -- The state that the step `consul` observes of this node's Consul.
-#
-# It stands here so that the configuration can be rendered from it, and consul.py can use both.
-
-
 @frozen_dataclass
 class ConsulState:
-    """Consul's files, the unit or container that runs it, and what it reports about itself."""
+    """Consul's files, the unit or container that runs it, and what it reports about itself.
+
+    The step `consul` observes it. It is defined here because the configuration is rendered from it.
+    """
 
     address: str  # this node's cluster address
     hostname: str
     agent: ConsulSelf | None  # None while Consul does not answer
     config: str | None = field(repr=False)  # the present text of consul.json
     unit: Unit  # the System Engine's, or Consul's own where systemd runs it
-    has_spec_archive: bool  # the archive that consul.sha256 names is on this disk
+    has_spec_archive: bool  # the archive with the digest consul.sha256 is on this disk
     journal: tuple[str, ...] = ()  # the unit's last lines, if it has failed
-    image_archive: Path | None = None  # named by the spec, or pulled by this node
+    image_archive: Path | None = None  # specified in the spec, or pulled by this node
     is_archive_recorded: bool = True  # if not, it would be left behind when the image changes
     members: tuple[Member, ...] = ()  # read only on a server that is to be upgraded
     free_bytes: int = MIN_FREE_BYTES
@@ -387,7 +388,7 @@ class ConsulState:
 
     # Where systemd runs Consul
     binary_source: str | None = None  # the image or archive from which the binary was installed
-    binary_version: str = ""  # for the names of keys
+    binary_version: str = ""  # determines the key names
     keys: str = field(default="", repr=False)  # the text of keys.json
     invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
     system_engine_drop_in: str | None = None
@@ -424,15 +425,7 @@ def is_running(container: ContainerState | None) -> bool:
     return container is not None and container.status == "running"
 
 
-# -- Lets Consul reach the provider's metadata service only where it needs to.
-#
-# Containers can make Consul request a URL (agent/features/services/definitions.py), and
-# the metadata service holds the user-data with the cluster's keys. So nodeagent-consul.service
-# denies access to it, and a drop-in lifts that where Consul cannot work without it.
-#
-# This requires cgroup v2, and a Consul that systemd runs directly: a container of the System Engine
-# has a control group of its own. systemd 257 keeps denying an address to a running process even
-# after a daemon-reload, so `install` writes the drop-in before systemd loads the unit.
+# -- Metadata service access
 
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata
 # service (hashicorp/go-discover, the folders below `provider`).
@@ -453,7 +446,16 @@ def observe_metadata_access(host: Host) -> MetadataAccessState:
 
 
 def update_drop_in(spec: Spec, state: MetadataAccessState) -> Plan | None:
-    """Return the plan that updates the drop-in and reloads systemd; None if neither is due."""
+    """Return the plan that updates the drop-in and reloads systemd; None if neither is due.
+
+    Containers can make Consul request a URL (agent/features/services/definitions.py), and the
+    metadata service holds the user-data with the cluster's keys. So nodeagent-consul.service denies
+    access to it, and a drop-in lifts that where Consul cannot work without it.
+
+    This requires cgroup v2, and a Consul that systemd runs directly: a container of the System
+    Engine has a control group of its own. systemd 257 keeps denying an address to a running process
+    even after a daemon-reload, so `install` writes the drop-in before systemd loads the unit.
+    """
     write = drop_in_change(spec, state)
     if write is not None:
         return change(*state.daemon_reload.after(write))
@@ -478,7 +480,7 @@ def _auto_join_needs_metadata(spec: Spec) -> bool:
     return any(cloud is not None and cloud[1] in CLOUDS_NEEDING_METADATA for cloud in clouds)
 
 
-# -- Blocks a node that has too little free disk space for Consul.
+# -- Disk space
 
 
 def block_on_full_disk(free_bytes: int) -> Plan:

@@ -1,4 +1,4 @@
-"""Wrappers that hold a step back: while apt installs packages, and on a node that was adopted."""
+"""Wrappers that hold a step back while apt installs packages, or on an adopted node."""
 
 from __future__ import annotations
 
@@ -16,14 +16,9 @@ from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.spec import NodeSpec
 
-# -- Makes steps wait until a new machine's packages are installed.
-#
-# The script in user-data installs the agent while apt installs the Engine
-# (data/cloud-init/bootstrap.py). Keys, Consul, its election and a worker's admission need no
-# Engine, and go ahead. The script keeps a file locked meanwhile, and removes it when apt has
-# succeeded. So a half-installed Engine is never started after a power cut.
+# -- Waiting for apt
 
-APT_POLL_S = 3.0  # rounds would take the processor from apt, whose end wakes the agent anyway
+APT_POLL_S = 3.0  # rounds would take CPU time from apt, whose exit wakes the agent anyway
 
 
 def _check_packages(files: Files) -> Plan | None:
@@ -55,6 +50,11 @@ def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
     """Wrap a step so that it changes nothing until the packages are installed.
 
     If apt has failed, the node may have worked before, so the step's changes can still be undone.
+
+    The script in user-data installs the agent while apt installs the Engine
+    (data/cloud-init/bootstrap.py). Keys, Consul, its election and a worker's admission need no
+    Engine, and go ahead. The script keeps a file locked meanwhile, and removes it when apt has
+    succeeded. So a half-installed Engine is never started after a power cut.
     """
 
     def observe(spec: NodeSpec, host: Host) -> PackagesState[Observed]:
@@ -68,7 +68,7 @@ def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
         except HostError:
             if unfinished is None:
                 raise
-            return PackagesState(unfinished, None)  # a program is only half installed
+            return PackagesState(unfinished, None)  # a package is only half installed
 
     def diff(spec: NodeSpec, state: PackagesState[Observed]) -> Plan:
         return state.unfinished or step.diff(spec, cast(Observed, state.step_state))
@@ -82,13 +82,7 @@ def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
     return step.wrap(observe, diff, undo)
 
 
-# -- Handles a node whose Engine was in its Swarm before nodeagent was installed (`nodeagent
-# adopt`).
-#
-# That Swarm belongs to the owner: a server records it as the cluster's, and `reset` does not leave
-# it. At first the node also stays *as found*: steps that would restart the Engine, or change what
-# containers can reach, only report that they have something to do. The owner can end that state,
-# and return to it.
+# -- Adopted nodes
 
 ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node
 
@@ -106,7 +100,13 @@ def defer_while_as_found(
 ) -> Step[DeferredState[Observed]]:
     """Wrap a step so that, on an adopted node, it reverts its changes and makes none.
 
-    That lasts until `nodeagent adopt --options`. `as_found` gives the step's plan for that time.
+    That lasts until `nodeagent adopt --options`. Until then, `as_found` returns the step's plan.
+
+    An adopted node's Engine was in its Swarm before nodeagent was installed (`nodeagent adopt`).
+    That Swarm belongs to the owner: a server records it as the cluster's Swarm, and `reset` does
+    not leave it. At first the node also stays *as found*: steps that would restart the Engine, or
+    change what containers can reach, only report that they have work to do. The owner can end that
+    state, and return to it.
     """
 
     def observe(spec: NodeSpec, host: Host) -> DeferredState[Observed]:

@@ -1,7 +1,15 @@
-"""Asks on a node whether it may be restarted, rebooted or drained now, and postpones such plans.
+"""Checks on a node whether it may be restarted, rebooted or drained now, and postpones such plans.
 
-`guarded` wraps each step. It collects what shared/disruption.py needs for its answer, as do the
-verbs that disrupt a node. A restart also waits for the maintenance lock.
+`agent/step_order.py` wraps the steps with `guarded`, so that no step has to remember this check. A
+step that first takes the lock or reports to another node also calls `own_objection` beforehand. A
+restart also waits for the maintenance lock.
+
+This module collects the facts that shared/disruption.py decides on, for the steps and for the
+commands that disrupt a node. Only a manager can list services, and only a node knows its own shared
+storage. So each node publishes that storage, and one server publishes `LocalData` for the workers.
+
+A daemon that is down, hangs or has no leader has nothing to lose, and is left out of the view. So a
+restart that is meant to repair it is never delayed.
 """
 
 from __future__ import annotations
@@ -49,10 +57,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-# -- Postpones any step's plan that would restart, reboot or drain a node while that does harm.
-#
-# `agent/step_order.py` puts this before the steps, so that none of them has to remember it. A step
-# that first takes the lock or reports to somebody asks `own_objection` earlier, too.
+# -- Postponing plans
 
 # Longer than a drain, plus the time for which an Engine may hang with new options, plus its restart
 # with the old ones. A machine that dies loses its sessions at once, when its health check fails.
@@ -97,8 +102,8 @@ def disruption_of(planned: Change) -> Disruption | None:
 def postponed(disruption: Disruption, objection: Objection) -> Plan:
     """Return the plan of a step whose change has to wait.
 
-    A Consul whose restart waits has a leader, so the later steps go on: among them is the one that
-    removes the server which is missing.
+    Consul's restart is postponed only while it has a leader, so the later steps can continue. One
+    of them removes the missing server.
     """
     reason = objection.summary
     if disruption == "restart-consul":
@@ -140,7 +145,7 @@ def take_lock(lock: MaintenanceLock, node: str, disruption: Disruption) -> Plan 
 
 
 def _wait_for_lock(disruption: Disruption, reason: str) -> Plan:
-    if disruption == "restart-consul":  # the later steps go on, since the holder may need them
+    if disruption == "restart-consul":  # later steps continue, since the holder may need them
         notice = f"{_NAMES[disruption]} waits for the maintenance lock: {reason}"
         return done(notice, notice=notice, is_pending=True)
     return wait(f"the maintenance lock: {reason}")
@@ -155,7 +160,7 @@ def _lock_for_consul(spec: NodeSpec, host: Host) -> Plan | None:
 
 
 def _is_consul_in_service(spec: NodeSpec, host: Host) -> bool:
-    """Whether this node's Consul works. If it does not, its restart is a repair, without a lock."""
+    """Whether this node's Consul works. If not, its restart is a repair, and needs no lock."""
     with contextlib.suppress(HostError):
         agent = host.consul.self() if host.files.exists(paths.SWARM_MODE) else None
         if agent and agent.node_name == host.network.hostname() and host.consul.leader():
@@ -169,7 +174,7 @@ def _is_consul_in_service(spec: NodeSpec, host: Host) -> bool:
 def _objection_to_drain(
     spec: NodeSpec, host: Host, planned: SetSwarmNode | ChangeSwarmNode
 ) -> Objection | None:
-    """A manager can drain any node."""
+    """Return why a node must not be drained now, or None. A manager can drain any node."""
     if planned.is_forced:
         return None
     node_id = planned.node.id if isinstance(planned, SetSwarmNode) else planned.node_id
@@ -179,13 +184,7 @@ def _objection_to_drain(
     return shared_disruption.objection(view, name, "drain")
 
 
-# -- Collects on a node what `objection` needs, and keeps the records that it takes.
-#
-# Only a manager can list services, and only a node knows its own shared storage. So each node
-# publishes that storage, and one server publishes `LocalData` for the workers.
-#
-# A daemon that is down, hangs or has no leader has nothing to lose, and is left out of the view. So
-# a restart that is to repair it is not held up.
+# -- Collecting the view
 
 
 @frozen_dataclass
@@ -214,7 +213,7 @@ def swarm_local_data(
     nodes: Sequence[SwarmNode],
     services: Iterable[SwarmService] | None = None,
 ) -> tuple[LocalData, ...]:
-    """On a manager, return the services that could leave their data, on all these nodes."""
+    """On a manager, return the services that could start away from their data, on any node."""
     services = host.engine.swarm_services() if services is None else services
     candidates = [
         service for service in services if shared_disruption.may_leave_data(service, nodes)
@@ -238,16 +237,16 @@ def shared_storage_by_node(
 
 
 def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objection | None:
-    """Return why this must not happen to this node now; None if it may. Raises HostError."""
+    """Return why this node must not be disrupted in this way now, or None. Raises HostError."""
     view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
     view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
     return shared_disruption.objection(view, host.network.hostname(), disruption)
 
 
 def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
-    """Return the managers and the local data; this node has its host name in both.
+    """Return a view with the managers and the local data, which lists this node by its host name.
 
-    The Swarm may know it by another one, until its Engine is restarted.
+    The Swarm may know it by another name until its Engine is restarted.
     """
     info = _running_engine(host)
     if info is None:
@@ -291,7 +290,7 @@ def _consul_servers(spec: NodeSpec, host: Host) -> Voters:
 
 
 def _classic_managers(spec: NodeSpec, host: Host) -> Voters:
-    """Consul lists them by `ADDRESS:PORT`."""
+    """Return a classic Swarm's managers: this node by name, the others by `ADDRESS:PORT`."""
     own_prefix = f"{node_address(spec, host)}:"
     managers = {}
     with contextlib.suppress(HostError):

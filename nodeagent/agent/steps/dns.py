@@ -12,6 +12,10 @@ environment, and makes sure that the right program listens there:
 
 Other machines get no answer, because routing rules prohibit the route back to them.
 docs/decisions/0009 has the reasons. `undo` restores each of the owner's files byte for byte.
+
+`parse_nameservers` and `is_resolved_configured` take the texts of /etc/resolv.conf and
+/etc/nsswitch.conf, and have no side effects. `diagnose` uses them too, on the files that its probes
+read.
 """
 
 from __future__ import annotations
@@ -73,12 +77,12 @@ Listeners = tuple[Listener, ...]
 
 @frozen_dataclass
 class DnsState:
-    """What `observe` has read of the machine."""
+    """The machine's DNS configuration, as `observe` has read it."""
 
     unit: Unit  # nodeagent-dns.service
     uses_resolved: bool  # the machine's programs ask systemd-resolved
     resolv_conf: str | None = field(repr=False)  # None: missing, or a dangling link
-    address_interfaces: tuple[str, ...]  # those that have ADDRESS; it should be only INTERFACE
+    address_interfaces: tuple[str, ...]  # the interfaces with ADDRESS; should be only INTERFACE
     listeners: Listeners  # all on port 53, at any address
     peer_networks: PeerNetworks = ()
     unfiltered_interfaces: tuple[str, ...] = ()  # their interfaces without reverse path filtering
@@ -88,7 +92,7 @@ class DnsState:
     # The invocation of systemd-resolved that ran when the drop-in was written, and has not read it.
     invocation_to_restart: str | None = None
     resolved: Unit = Unit("not-found", "inactive")  # read only if systemd-resolved is involved
-    routed_domains: tuple[str, ...] = ()  # those that systemd-resolved forwards to Consul
+    routed_domains: tuple[str, ...] = ()  # the domains that systemd-resolved forwards to Consul
     journal: tuple[str, ...] = ()  # the last lines of the unit, if it has failed
 
 
@@ -187,11 +191,11 @@ def _find_blocking_problem(state: DnsState) -> Plan | None:
 
 
 def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
-    """Have systemd-resolved listen on the address, and forward the domain to Consul.
+    """Make systemd-resolved listen on the address, and forward the domain to Consul.
 
     It reads the drop-in when it starts, so it is restarted once. Unlike a `PendingReload`, the
-    marker RESOLVED_RESTART_PENDING names the invocation that has to end. So a kill between any two
-    changes causes no second restart, and a restart that did not help is not repeated.
+    marker RESOLVED_RESTART_PENDING identifies the invocation that has to end. So a kill between any
+    two changes causes no second restart, and a restart that did not help is not repeated.
     """
     if not state.resolved.is_active:
         if state.resolved.active == "activating":
@@ -227,7 +231,7 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
 
 
 def _serve_through_consul(spec: NodeSpec, state: DnsState) -> Plan:
-    """Make Consul the first server in resolv.conf; it listens by its own configuration."""
+    """Make Consul the first server in resolv.conf. Consul's own configuration makes it listen."""
     resolved_change = _remove_resolved_listener(state)
     if resolved_change is not None:
         return change(resolved_change)
@@ -285,9 +289,9 @@ def uses_resolved(host: Host) -> bool:
 
 
 def should_consul_listen(host: Host) -> bool:
-    """Whether Consul itself is to listen on ADDRESS.
+    """Whether Consul itself should listen on ADDRESS.
 
-    It is not if it would then fail to start: a cluster without DNS is better than no cluster.
+    It should not if it would then fail to start: a cluster without DNS is better than no cluster.
     """
     if uses_resolved(host) or _interfaces_with_address(host) != (INTERFACE,):
         return False
@@ -352,7 +356,7 @@ def _owners_servers(resolv_conf: str | None) -> DnsServers:
 
 
 def _reachable_from_containers(servers: DnsServers) -> DnsServers:
-    """Return those of the servers that a container reaches."""
+    """Return the servers that a container can reach."""
     return tuple(server for server in servers if _is_reachable_from_containers(server))
 
 
@@ -434,10 +438,7 @@ def _listeners_on_address(listeners: Listeners) -> set[Listener]:
     return {listener for listener in listeners if listener.address in addresses}
 
 
-# -- Finds out from /etc/resolv.conf and /etc/nsswitch.conf which DNS servers this machine uses.
-#
-# The functions take the files' texts and have no side effects. The step `dns` reads the files
-# through `Host`, and `diagnose` through its probes; both have them interpreted here.
+# -- Parsing the resolver's files
 
 # glibc, and resolvers that imitate it, use at most this many servers (resolv.conf(5), MAXNS).
 MAX_SERVERS = 3
@@ -450,7 +451,7 @@ DnsServers = tuple[str, ...]  # their addresses, in the order in which they are 
 
 
 def parse_nameservers(resolv_conf: str | None) -> DnsServers:
-    """Return the servers that resolv.conf names, which may be more than MAX_SERVERS.
+    """Return the servers that resolv.conf lists, which may be more than MAX_SERVERS.
 
     `resolv_conf` is None if the file is missing.
     """
@@ -464,7 +465,7 @@ def is_resolved_configured(
     """Whether the machine's programs resolve names through systemd-resolved.
 
     They do so through the address of its stub in resolv.conf, or through the module `resolve` in
-    nsswitch.conf (nss-resolve(8)). `has_stub` says whether systemd-resolved has written its
+    nsswitch.conf (nss-resolve(8)). `has_stub` is whether systemd-resolved has written its
     stub-resolv.conf: without that file it has not run since boot, and cannot be queried.
     """
     if not has_stub:

@@ -2,7 +2,22 @@
 
 `engine_state.py` observes the Engine and its files. `diff` merges the spec's options into
 daemon.json, by the rules of `spec/daemon_json.py`, and refuses what this Engine does not support.
-The transaction below it then has the Engine run with the new file, or restores the old one.
+It then activates the new file, or restores the old one.
+
+New options are unconfirmed until the Engine has been seen to run with them. A change is a
+transaction over several rounds:
+
+1. `_begin_change`: dockerd validates the new file before it is written. Then the working file and
+   the new options are recorded, a reload or restart is marked as pending, and the new file is
+   written.
+2. `_activate_file`: the Engine reads the file and is asked which options it runs with. If it shows
+   the new ones, they are confirmed.
+3. `_roll_back`: after any failure until then, the old file is restored. The same attempt is not
+   repeated until the spec, the file or the Engine's version changes.
+
+The agent can be killed between any two changes, so each round decides from what is on disk: the
+record in `paths.ENGINE_RECORD` shows what was done to daemon.json, and `PendingAction` what the
+Engine has yet to do.
 """
 
 from __future__ import annotations
@@ -44,7 +59,7 @@ from nodeagent.spec.spec import NodeSpec
 
 
 def diff(spec: NodeSpec, state: EngineState) -> Plan:
-    """Merge the spec's options into daemon.json, and have the Engine run with that file.
+    """Merge the spec's options into daemon.json, and make the Engine run with that file.
 
     Options that the Engine did not run with are rolled back first, whatever else is wrong. If the
     file has the merged options already, there is nothing to write, and
@@ -89,7 +104,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
 def _merge_options(
     spec: NodeSpec, state: EngineState, record: EngineOptionsRecord
 ) -> Options | Plan:
-    """Return what daemon.json is to hold, or a plan that blocks if this Engine cannot have that.
+    """Return the options for daemon.json, or a block if this Engine does not support them.
 
     In a classic Swarm, the Engine gets `cluster-store` once Consul knows its token. The marker for
     that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
@@ -143,8 +158,8 @@ def diff_as_found(spec: NodeSpec, state: EngineState) -> Plan:
 def undo(_spec: NodeSpec, state: EngineState) -> Plan:
     """Take our options out of daemon.json, restart the Engine, and remove our state files.
 
-    If the owner's options are unchanged, the original file is restored byte for byte. A
-    `data-root` or `storage-driver` from the spec stays, so that the Engine keeps its data.
+    If the owner's options are unchanged, the original file is restored byte for byte. A `data-root`
+    or `storage-driver` from the spec stays, so that the Engine keeps its data.
     """
     if state.record is None:
         return done("the Engine has no options from nodeagent")
@@ -177,7 +192,7 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
 
 
 def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
-    """Write daemon.json with only the owner's options; remove it if they had no such file."""
+    """Write daemon.json with only the owner's options; remove it if the owner had no such file."""
     restart = _mark_pending("restart", state)
     if state.original is None and daemon_json.is_same(owner_options, {}):
         return change(restart, RemoveFile(paths.DAEMON_JSON))
@@ -189,28 +204,11 @@ def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
     return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
 
 
-# -- Changes daemon.json, and rolls back if the Engine does not run with the new options.
-#
-# New options are unconfirmed until the Engine has been seen to run with them. A change is a
-# transaction over several rounds:
-#
-# 1. `_begin_change`: dockerd validates the new file before it is written. Then the working file and
-#    the new options are recorded, a reload or restart is marked as pending, and the new file is
-#    written.
-# 2. `_activate_file`: the Engine reads the file and is asked which options it runs with. If it
-#    shows the new ones, they are confirmed.
-# 3. `_roll_back`: after any failure until then, the old file is restored. The same attempt is not
-#    repeated until the spec, the file or the Engine's version changes.
-#
-# The agent can be killed between any two changes, so each round decides from what is on disk: the
-# record in `paths.ENGINE_RECORD` says what was done to daemon.json, and `PendingAction` what the
-# Engine has yet to do.
-
 # How long an Engine may take to show options that it has reloaded.
 RELOAD_DEADLINE_S = 10.0
 
 
-# -- writing a new file
+# -- Writing a new file
 
 
 def _begin_change(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
@@ -256,11 +254,11 @@ def _attempt_digest(state: EngineState, text: str) -> str:
 
 
 def _keep_last_good_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
-    """These options have failed before: have the Engine run with the last good ones, and block."""
+    """Keep the Engine on its last good options and block, because the new ones have failed."""
     plan = _activate_file(state, record)
     if not plan.is_done:
         return plan
-    if not record.is_failure_caused_by_options:  # then they may be tried again
+    if not record.is_failure_caused_by_options:  # then they may be retried
         without_refusal = replace(
             record, failed_attempt="", engine_error="", is_cause_unknown=False
         )
@@ -355,7 +353,7 @@ def _is_reload_enough(state: EngineState, merged: Options) -> bool:
 
 
 def _roll_back(state: EngineState, record: EngineOptionsRecord) -> Plan:
-    """The Engine does not run with the unconfirmed file: restore the good one, then record why."""
+    """Restore the good file, then record why the Engine did not run with the unconfirmed one."""
     if _is_file_unconfirmed(state, record):
         return change(mark_restart_pending(), _restore_good_file(record))
     refused = EngineOptionsRecord(
@@ -375,11 +373,11 @@ def _restore_good_file(record: EngineOptionsRecord) -> Change:
     return WriteFile(paths.DAEMON_JSON, record.good_text, KEEP_MODE)
 
 
-# -- activating the current file
+# -- Activating the current file
 
 
 def _activate_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
-    """daemon.json is right: have the Engine run with it, and verify that it does."""
+    """Make the Engine run with daemon.json, which is already correct, and verify that it does."""
     return (
         _repair_pending_marker(state, record)
         or _handle_failed_start(state, record)
@@ -411,7 +409,7 @@ def _repair_pending_marker(state: EngineState, record: EngineOptionsRecord) -> P
 def _handle_failed_start(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Decide whether the options are to blame for a failed or hanging start.
 
-    Returns None if the start has not failed, or nothing follows from it for the options.
+    Returns None if the start has not failed, or if the failure has no consequence for the options.
     """
     if state.has_broken_network_db:
         return engine_state.plan_network_database_reset(
@@ -432,14 +430,14 @@ def _handle_failed_start(state: EngineState, record: EngineOptionsRecord) -> Pla
         failed = replace(record, rollback_reason=fault)
         return change(_write_record(failed))
     is_back_on_good_file = bool(record.failed_attempt) and not record.confirmed_at
-    if is_back_on_good_file and not record.is_cause_unknown:  # and does not run with that either
+    if is_back_on_good_file and not record.is_cause_unknown:  # and fails with that file too
         inconclusive = replace(record, is_cause_unknown=True)
         return change(_write_record(inconclusive))
     return None
 
 
 def _start_unit(state: EngineState) -> Plan | None:
-    """Have the Engine's unit run, now and after a reboot."""
+    """Make the Engine's unit run, now and after a reboot."""
     if state.unit.active == "failed":
         problem = "docker.service fails to start"
         reason = _exit_reason(state.journal)
@@ -461,7 +459,7 @@ def _start_unit(state: EngineState) -> Plan | None:
 
 
 def _reload_or_restart(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
-    """Have a running Engine read the new file, by a reload or by a restart; None if it has.
+    """Make a running Engine read the new file, by a reload or a restart; None once it has.
 
     A member of a Swarm is left to the step `restart`, which restarts one Engine at a time.
     """
@@ -499,7 +497,7 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
 def _wait_for_answer(state: EngineState) -> Plan | None:
     if state.info is not None:
         return None
-    if state.query_error:  # a restart stops the owner's containers, so it is left to them
+    if state.query_error:  # a restart stops containers, so the owner has to decide
         return wait(
             f"docker.service: {state.query_error}; if that lasts: systemctl restart docker.service"
         )
@@ -546,7 +544,7 @@ def _confirm_options(state: EngineState, record: EngineOptionsRecord) -> Plan | 
     return None
 
 
-# -- the record and the markers on disk
+# -- Records and markers
 
 
 def _write_record(record: EngineOptionsRecord) -> Change:
@@ -563,7 +561,7 @@ def _mark_pending(kind: str, state: EngineState) -> Change:
 def mark_restart_pending() -> Change:
     """Mark a restart as pending, with no time yet; this precedes the change that requires it.
 
-    In a Swarm, the step `restart` carries it out once the node holds the maintenance lock.
+    In a Swarm, the step `restart` performs it once the node holds the maintenance lock.
     """
     pending = PendingAction("restart", 0)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
@@ -576,7 +574,7 @@ def _restart_engine() -> Change:
 def run_digest(state: EngineState, options: Options) -> str:
     """Return the text of paths.ENGINE_RAN: the options' digest and the unit's invocation id.
 
-    It says which options this run of the Engine has started with, or has reloaded since.
+    It records which options this run of the Engine has started with, or has reloaded since.
     """
     text = json.dumps(options, sort_keys=True)
     return f"{daemon_json.digest(text)} {state.unit.invocation}\n"
@@ -592,14 +590,15 @@ def _is_file_unconfirmed(state: EngineState, record: EngineOptionsRecord) -> boo
 def _is_swarm_member(state: EngineState, swarm: SwarmInfo) -> bool:
     """Whether the Engine belongs to a Swarm, so that its restart has to be coordinated.
 
-    One that is to leave a classic Swarm does not count: the next step would wait for its restart.
+    An Engine that has to leave a classic Swarm does not count: the next step would wait for its
+    restart.
     """
     is_in_classic = state.mode.is_classic and state.has_store
     return is_in_classic or swarm.state != "inactive"
 
 
 def _exit_reason(journal: tuple[str, ...]) -> str:
-    """Return the line of the journal that says why the Engine exited; "" for none.
+    """Return the journal line that explains why the Engine exited; "" if there is none.
 
     dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
@@ -616,7 +615,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
     return ""
 
 
-# -- Blocks the step `engine` on an installation of Docker that nodeagent cannot manage.
+# -- Unusable installations
 
 
 def _block_if_unusable(state: EngineState) -> Plan | None:
@@ -652,23 +651,25 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     return None
 
 
-# -- Lets the spec set `data-root` and `storage-driver` only where that hides no data.
-#
-# An Engine that starts with another value does not find what it had stored before. So a value is
-# written only if the running Engine has it already, or holds nothing. From then on it counts as the
-# owner's (`daemon_json.our_options`): neither a later spec nor `reset` changes or removes it.
+# -- Storage options
 
 
 def _check_storage_change(
     state: EngineState, record: EngineOptionsRecord, merged: Options
 ) -> Plan | None:
-    """Return what has to come before `merged` is written, or a block; None if it hides nothing."""
+    """Return a plan that must precede writing `merged`, or a block; None if it hides no data.
+
+    An Engine that starts with a different `data-root` or `storage-driver` does not find its earlier
+    data. So a value is written only if the running Engine has it already, or stores nothing. From
+    then on it counts as the owner's (`daemon_json.our_options`): neither a later spec nor `reset`
+    changes or removes it.
+    """
     added = _added_options(state.file_options, merged)
     if not added:
         return None
     if state.info is None:
         is_unused = state.unit.active == "inactive" and state.storage.is_data_root_empty
-        if not is_unused:  # only the Engine can say what it holds, so it is started as it is
+        if not is_unused:  # only the Engine knows its contents, so start it unchanged
             return _activate_file(state, record)
     else:
         added = _differing_options(added, state.info)
@@ -714,7 +715,7 @@ def _differing_options(options: Options, info: EngineInfo) -> Options:
 
 
 def _describe_contents(state: EngineState, info: EngineInfo) -> str:
-    """Return what the running Engine holds, as a list in words; "" if it holds nothing."""
+    """Return a list of what the running Engine stores, for a message; "" if it stores nothing."""
     is_present_by_name = {
         "containers": info.container_count > 0,
         "images": info.image_count > 0,
@@ -736,7 +737,7 @@ def _block_change(options: Options, info: EngineInfo, contents: str) -> Plan:
 
 
 def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
-    """Wait or block if its disk is not mounted, or it holds the Swarm membership of some node."""
+    """Wait or block if the new data-root is not mounted, or contains a node's Swarm membership."""
     disks = mounts.DisksState(
         mounts={data_root: state.storage.new_root_mounts},
         has_swarm_state=False,
@@ -756,19 +757,19 @@ def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
     return None
 
 
-# -- Finds an option with which the Engine runs although daemon.json says otherwise.
+# -- Option mismatches
 
 
 @frozen_dataclass
 class OptionMismatch:
-    """An option that the Engine runs with although daemon.json says otherwise."""
+    """An option whose value in the running Engine differs from daemon.json."""
 
     option: str
     message: str
 
     @property
     def fix(self) -> str:
-        """The likely cause is a command-line flag, which applies on top of daemon.json."""
+        """The advice to look for a command-line flag, which applies on top of daemon.json."""
         find_flag = f"systemctl cat docker.service; look for --{self.option}"
         return f"{find_flag}; then systemctl restart docker.service"
 
@@ -829,7 +830,7 @@ def _option_mismatch(
     return None
 
 
-# -- The summary of the step `engine`, which names the containers that keep older log settings.
+# -- The summary
 
 
 def _done_with_summary(state: EngineState, record: EngineOptionsRecord, suffix: str = "") -> Plan:

@@ -2,7 +2,7 @@
 
 `observe` reads everything into one `EngineState`, in an order that matters. The Engine itself is
 queried only while its unit is active, because socket activation would start it, and its journal is
-read only when it does not run. The other modules here decide from that state alone.
+read only when it does not run. engine.py decides from that state alone.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ROUTINE_LOG_LINE = re.compile(r"level=(info|debug|trace) ")
 
 DOCKER_SNAP = "snap.docker.dockerd.service"
 
-# What `volumes/` in the data-root has besides a directory for each volume.
+# The entries of `volumes/` in the data-root that are not volumes.
 NOT_VOLUMES = frozenset(("metadata.db", "backingFsBlockDev"))
 
 
@@ -85,11 +85,11 @@ class StorageState:
 
 @frozen_dataclass
 class EngineState:
-    """The Engine's unit, its program, its files, and what it reports while it runs."""
+    """The Engine's unit, its binary, its files, and what it reports while it is running."""
 
     unit: Unit
     info: EngineInfo | None  # None while it does not answer
-    version: str  # of the installed program
+    version: str  # of the installed dockerd
     daemon_json: str | None
     record: str | None  # the text of paths.ENGINE_RECORD
     pending: str | None  # the text of a `PendingAction`
@@ -97,7 +97,7 @@ class EngineState:
     wall_s: float = 0.0  # since 1970
     candidate: str | None = None  # a new daemon.json for dockerd to validate
     validation_error: str = ""  # why dockerd rejects the candidate
-    has_consul: bool = True  # the program can keep its networks in Consul
+    has_consul: bool = True  # dockerd can keep its networks in Consul
     journal: tuple[str, ...] = ()  # after a failed start
     networks: tuple[str, ...] = ()  # in the network database, if the Engine cannot start with that
     network_db_path: Path = Path()
@@ -106,13 +106,13 @@ class EngineState:
     original: str | None = None  # the owner's daemon.json, before we first wrote it
     dns: tuple[str, ...] = ()  # the DNS servers for containers
     mode: Mode = Mode("native")
-    address: str = ""  # this node's in the cluster's network; read only for a classic Swarm
+    address: str = ""  # this node's cluster address; read only for a classic Swarm
     store_ready: bool = False  # Consul has a quorum, and knows the Engine's token
     store_missed: bool = False  # the Engine has started without its cluster store
     confirmed_run: str = ""  # see `engine.run_digest`; "" before a file of ours ran
     query_error: str = ""  # why it does not answer, although its unit is active
     mtus: mtu.Mtus = mtu.Mtus()
-    has_snap: bool = False  # Ubuntu's installer offers it, as an Engine with files of its own
+    has_snap: bool = False  # the docker snap, from Ubuntu's installer, has files of its own
     storage: StorageState = StorageState()
 
     @property
@@ -150,7 +150,7 @@ class EngineState:
 
     @property
     def is_down(self) -> bool:
-        """Whether it will not come up by itself: its unit has failed, or keeps restarting."""
+        """Whether the Engine will not start unaided: its unit has failed, or keeps restarting."""
         if self.unit.active == "failed":
             return True
         if self.unit.is_active or not self.journal:
@@ -164,7 +164,7 @@ class EngineState:
 
     @property
     def is_start_overdue(self) -> bool:
-        """Whether it was started longer ago than a start may take."""
+        """Whether the Engine's start has taken longer than its deadline."""
         is_started = self.unit.is_active or self.unit.active == "activating"
         runs_for_s = self.now_s - self.unit.started_at_s
         return is_started and runs_for_s > self.deadline_s
@@ -177,7 +177,7 @@ class EngineState:
 
 
 def observe(spec: NodeSpec, host: Host) -> EngineState:
-    """Read the Engine's files, and query its unit, its program and the Engine itself.
+    """Read the Engine's files, and query its unit, dockerd and the Engine itself.
 
     Raises HostError if a running Engine does not answer, unless its start is overdue: then the plan
     is made from what is known.
@@ -198,7 +198,7 @@ def observe(spec: NodeSpec, host: Host) -> EngineState:
 
 
 def _observe_files_and_unit(host: Host) -> EngineState:
-    """Return what can be known without querying the Engine, and its program's version."""
+    """Return the state that needs no query to the Engine, including dockerd's version."""
     unit = host.systemd.unit(paths.ENGINE_UNIT)
     has_snap = False
     if not unit.exists:
@@ -241,7 +241,7 @@ def _with_engine_info(state: EngineState, host: Host) -> EngineState:
     try:
         info = host.engine.info()
     except HostError as error:
-        if not state.is_start_overdue:  # one that hangs with new options is rolled back
+        if not state.is_start_overdue:  # an Engine that hangs with new options is rolled back
             raise
         return replace(state, query_error=str(error))
     return replace(state, info=info)
@@ -300,9 +300,10 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
 
 
 def _last_two_starts(journal: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the lines from the start before the last one on.
+    """Return the journal lines of the last two starts.
 
-    systemd may have begun the next start already, which does not say why the one before failed.
+    systemd may have begun the next start already, whose lines do not explain why the previous start
+    failed.
     """
     starts: list[int] = []  # by the index of their first line
     for index, line in enumerate(journal):
@@ -314,35 +315,29 @@ def _last_two_starts(journal: tuple[str, ...]) -> tuple[str, ...]:
     return journal[start_before_last:]
 
 
-# -- How long an Engine may take to start.
+# -- The start deadline
 
-# How long an Engine may take to start with new options before they are rolled back. One with a
-# thousand containers needs most of a minute, and so does one whose log server is unreachable. One
-# that keeps its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of
-# 7 s), after agent/classic/cluster_store.py has delayed it for up to a minute.
+# How long an Engine may take to start with new options before they are rolled back. It needs most
+# of a minute with a thousand containers, or if its log server is unreachable. An Engine that keeps
+# its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of 7 s), after
+# agent/classic/cluster_store.py has delayed it for up to a minute.
 START_DEADLINE_S = 90.0
 START_WITH_STORE_DEADLINE_S = 240.0
 
-# An Engine that hangs uses no CPU time. One that keeps using it is on a slow machine, so its
-# deadline is extended. (Under emulation, it takes two minutes to start.)
+# An Engine that hangs uses no CPU time. An Engine that keeps using CPU time is on a slow machine,
+# so its deadline is extended. (Under emulation, it takes two minutes to start.)
 EXTRA_S_PER_CPU_S = 5
 MAX_EXTRA_S = 900.0
 
 
 def _start_deadline_s(unit: Unit, *, has_cluster_store: bool) -> float:
-    """Return how long after its start the Engine of this unit has to answer."""
+    """Return the time within which the Engine of this unit has to answer after its start."""
     usual_s = START_WITH_STORE_DEADLINE_S if has_cluster_store else START_DEADLINE_S
     extra_s = min(unit.cpu_s * EXTRA_S_PER_CPU_S, MAX_EXTRA_S)
     return usual_s + extra_s
 
 
-# -- Resets the Engine's network database when the Engine cannot start because of it.
-#
-# If Engine 26.1 once fails to set up its bridge at a start, because iptables failed, it keeps two
-# bridges in the database and never starts again. 27.5.1 has fixed this, and 20.10 recovers by
-# itself. Without the database the Engine creates a new one, with only its built-in networks. So the
-# file is renamed only if none of the owner's networks are in it, and it is never deleted.
-# docs/decisions/0012-the-network-database-is-renamed.md says how running two Engines causes this.
+# -- The network database
 
 DB_FILE = NETWORK_DB  # below the Engine's data-root
 BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
@@ -350,7 +345,7 @@ _BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have s
 
 
 def _is_cause_of_failure(journal: Iterable[str]) -> bool:
-    """Whether the Engine's last log lines say that it exited because of this database."""
+    """Whether the Engine's last log lines show that it exited because of this database."""
     return any(_BRIDGE_TWICE.search(line) for line in journal)
 
 
@@ -366,6 +361,13 @@ def plan_network_database_reset(
 
     It also blocks if `networks` is empty: every database has the built-in ones, so this one could
     not be read. `is_moved_away` means that only the restart is left to do.
+
+    If iptables fails once while Engine 26.1 sets up its bridge at a start, the Engine keeps two
+    bridges in the database and never starts again. 27.5.1 has fixed this, and 20.10 recovers
+    automatically. Without the database, the Engine creates a new one with only its built-in
+    networks. So the file is renamed only if it contains none of the owner's networks, and it is
+    never deleted. docs/decisions/0012-the-network-database-is-renamed.md explains how running two
+    Engines causes this.
     """
     restart = RestartUnit(paths.ENGINE_UNIT, "its network database was moved away")
     if is_moved_away:

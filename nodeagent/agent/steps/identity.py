@@ -37,7 +37,7 @@ from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-# Instance ids that identify no machine: cloud-init's defaults for a provider that gives none (its
+# Instance ids that identify no machine: cloud-init's defaults for a provider that assigns none (its
 # folder sources/), and the fixed ids of cloud-localds and common templates.
 PLACEHOLDER_INSTANCE_IDS = (
     "iid-datasource",
@@ -64,7 +64,7 @@ _STATEFUL_CONTAINERS = (
 )
 
 # The format of everything in paths.STATE. Raise it only when an older nodeagent would misread what
-# this one writes: this step then blocks there, and says to install a newer release.
+# this one writes: this step then blocks there, and advises installing a newer release.
 STATE_FORMAT = 1
 FIX_FOR_NEWER_STATE = "install the release that was here, or a later one"
 
@@ -117,8 +117,8 @@ class IdentityRecord:
         with the disk, and somebody may generate a new one. The same goes for the product UUID,
         which several machines on one host can share.
 
-        `in_container` and `is_original_alive` say how much the other fields prove if the instance
-        ids differ.
+        `in_container` and `is_original_alive` determine how much the other fields prove if the
+        instance ids differ.
         """
         if self.instance and self.instance == other.instance:
             return True
@@ -158,18 +158,16 @@ class IdentityRecord:
 
 @frozen_dataclass
 class IdentityState:
-    """This machine, and what identity.json says about the machine whose state is on this disk."""
+    """This machine's identity, and the recorded identity of the state on its disk."""
 
     machine_id: str
     hostname: str
-    address: str  # "": it has none that the spec allows, for the reason in address_problem
+    address: str  # "": the spec allows none of its addresses; see address_problem
     address_problem: str
     recorded: str | None  # the text of identity.json; None: there is none yet
     instance: str = ""  # as in the record, but "" for PLACEHOLDER_INSTANCE_IDS
     product: str = ""
-    running_units: tuple[
-        str, ...
-    ] = ()  # those of STATEFUL_UNITS that are running, starting or stopping
+    running_units: tuple[str, ...] = ()  # the STATEFUL_UNITS that are not stopped
     containers: tuple[str, ...] = ()  # ours in the System Engine that have to be removed
     namesake_address: str = ""  # of this disk's original, if that is alive and has the same name
     has_joined_swarm: bool = False
@@ -212,12 +210,12 @@ class IdentityState:
 
     @property
     def has_machine_id(self) -> bool:
-        """False on an image's first boot, until systemd has made one."""
+        """False on an image's first boot, until systemd has generated the id."""
         return is_machine_id(self.machine_id)
 
 
 def is_machine_id(text: str) -> bool:
-    """Whether /etc/machine-id has an id. With these two texts systemd makes one: machine-id(5)."""
+    """Whether /etc/machine-id contains an id, rather than a placeholder: see machine-id(5)."""
     return text not in ("", "uninitialized")
 
 
@@ -383,7 +381,7 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
 
 
 def _quarantine_copied_state(state: IdentityState) -> Plan:
-    """Stop what uses another machine's state, and have that state moved away as at boot."""
+    """Stop the daemons that use another machine's state, and quarantine that state as at boot."""
     units_to_stop: tuple[str, ...] = ()
     if state.running_units:
         # The socket first: it would start the Engine again.
@@ -400,7 +398,7 @@ def _check_address_and_name(spec: NodeSpec, state: IdentityState) -> Plan | None
     """Block if this machine cannot be in the cluster with its address or its name; else None."""
     if state.address_problem:
         fix = f"edit address in {paths.SPEC}"
-        if state.recorded:  # it has had one
+        if state.recorded:  # it has had an address before
             recover = laptop_command(spec.cluster)
             fix += f"; if its network has new addresses, on your computer: {recover}"
         return block(state.address_problem, fix=fix)
@@ -430,7 +428,7 @@ def _update_record(spec: NodeSpec, state: IdentityState, recorded: IdentityRecor
 
     fixed_keys = ["cluster"]
     if state.has_joined_swarm:
-        # Consul would restart with the new ones, and no member would know this node any more.
+        # Consul would restart with the new values, and no member would know this node any more.
         fixed_keys += ["datacenter", "domain"]
     for key in fixed_keys:
         recorded_value = getattr(recorded, key)
@@ -488,7 +486,7 @@ def former_name(spec: NodeSpec, host: Host) -> str:
 
 
 def recorded_address(files: Files) -> str:
-    """Return this node's address in its cluster; "" where no readable record has one."""
+    """Return this node's address in its cluster; "" if no readable record contains it."""
     try:
         return IdentityRecord.parse(files.read(paths.IDENTITY) or "{}").address
     except (HostError, ValueError):

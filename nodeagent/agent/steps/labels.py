@@ -1,12 +1,13 @@
-"""The step `labels`: gives each node the labels of its spec in the Swarm.
+"""The step `labels`: applies the labels in each node's spec to that node in the Swarm.
 
-Each node publishes what its spec says (`shared/records/swarm_records.py`), and one server sets the
-labels. Labels decide which services and secrets a node gets, so a worker gets only those that this
-server's `worker_labels` allow. A label that somebody has set by hand is not changed.
+Each node publishes the traits in its spec (`shared/records/swarm_records.py`), and one server sets
+the labels. Labels decide which services and secrets a node gets, so a worker receives only the
+labels that this server's `worker_labels` allow. A label that somebody has set by hand is not
+changed.
 
 The Swarm stops tasks whose node loses a label that they require. So a label is removed only when
-its node has published traits without it, and never because a node has published nothing. One that
-`worker_labels` no longer allows is reported by that server, and left for the owner to remove.
+its node has published traits without it, and never because a node has published nothing. A label
+that `worker_labels` no longer allows is reported by that server, and left for the owner to remove.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.spec import value_types
 from nodeagent.spec.spec import NodeSpec
 
-MANAGED_LABELS_LABEL = "nodeagent.labels"  # lists the labels that a node has from its spec, in JSON
+MANAGED_LABELS_LABEL = "nodeagent.labels"  # JSON of the labels that came from the node's spec
 
 
 @frozen_dataclass
 class LabelsState:
-    """What this node has published, and on the server that sets labels, the whole cluster."""
+    """This node's published traits and, on the server that sets labels, the cluster's state."""
 
     node: str
     has_published: bool  # any traits, at any time
@@ -119,7 +120,7 @@ def _update_all_nodes(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]
 
 
 def _revoked_labels(spec: NodeSpec, cluster: MembersState) -> Iterator[str]:
-    """Yield a notice for each label that a worker has from its spec, and may no longer have."""
+    """Yield a notice for each label from a worker's spec that is no longer allowed."""
     for node in cluster.registered:
         for entry in cluster.swarm_entries(node):
             for name, value in _managed_labels(entry).items():
@@ -132,7 +133,7 @@ def _revoked_labels(spec: NodeSpec, cluster: MembersState) -> Iterator[str]:
 
 
 def _is_allowed(spec: NodeSpec, node: str, entry: SwarmNode, name: str, value: str) -> bool:
-    """`node` is the name in Consul, which the node's token proves."""
+    """Whether a node may have this label. `node` is its name in Consul, which its token proves."""
     return entry.role == "manager" or value_types.allows_label(
         spec.worker_labels, node, name, value
     )
@@ -150,7 +151,7 @@ def _managed_labels(entry: SwarmNode) -> dict[str, str]:
 def _label_refusals(
     spec: NodeSpec, node: str, entry: SwarmNode, wanted: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return why a node does not get a label, by its name."""
+    """Return the reason for refusing each label, by the label's name."""
     refusals = {}
     managed = _managed_labels(entry)
     for name, value in wanted.items():
@@ -169,7 +170,7 @@ def _label_refusals(
 def _desired_labels(
     entry: SwarmNode, wanted: Mapping[str, str], refusals: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return all labels that a node is to have."""
+    """Return all labels that a node should have."""
     managed_before = _managed_labels(entry)
     manual = {name: value for name, value in entry.labels.items() if name not in managed_before}
     manual.pop(MANAGED_LABELS_LABEL, None)

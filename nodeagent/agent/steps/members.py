@@ -1,7 +1,7 @@
 """The step `members`: one server removes, drains and promotes the cluster's other nodes.
 
-`acting_server.py` says which server that is, and observes the nodes. There is no lock, because
-every change here can be made twice without harm. The acting server
+`acting_server.py` chooses that server, and observes the nodes. There is no lock, because every
+change here can be made twice without harm. The acting server
 
 - removes old entries of running machines from the Swarm, and demotes dead managers that were
   replaced,
@@ -10,11 +10,11 @@ every change here can be made twice without harm. The acting server
 - removes nodes that left, or that were gone for the whole grace period.
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
-again (`labels.py`), makes nodes register again that the Swarm wrongly lists as down, and reports
-workers whose tokens Consul has lost.
+again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down, and
+reports workers whose tokens Consul has lost.
 
-The problems that this step sees are other nodes', so after an error its own node stays ready, and
-the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
+The problems that this step sees belong to other nodes, so after an error its own node stays ready,
+and the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
 removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
 
 The reasons are in `docs/decisions/0015-who-is-gone.md`.
@@ -187,7 +187,7 @@ def _is_change_expected(spec: NodeSpec, state: MembersState) -> bool:
     return _is_removal_near(spec, state)
 
 
-# -- nodes that leave on purpose
+# -- Leaving nodes
 
 
 def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
@@ -205,7 +205,7 @@ def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change
         entry = swarm_nodes.by_id(entries, departure.swarm_id)
         if entry is not None and entry.availability != "drain":
             reason = f"drain {node}, which leaves"
-            # `leave` has asked about its data before it wrote this record.
+            # `leave` has checked the node's data before it wrote this record.
             yield ChangeSwarmNode(entry.id, reason, availability="drain", is_forced=True)
         elif entry is None or not state.tasks.get(entry.id):
             new_value = f"drained {departure.swarm_id}"
@@ -214,7 +214,7 @@ def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change
             yield UpdateRecord(key, new_value, seen_index, reason)
 
 
-# -- what is out of date
+# -- Outdated records
 
 
 def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
@@ -223,7 +223,7 @@ def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Ch
     record = state.entry(keys.state)
     worker_entry = state.entry(keys.worker_entry)
     manager_token = state.entry(keys.manager_token)
-    if not state.join_tokens or not record.value:  # the step `swarm` publishes it all at first
+    if not state.join_tokens or not record.value:  # the step `swarm` publishes them first
         return
     new_worker_token, new_manager_token = state.join_tokens
     is_current = new_worker_token.reveal() in worker_entry.value
@@ -249,7 +249,7 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
     listed_ids = {entry.id for entry in state.swarm}
     ids_in_use = swarm_nodes.ids_in_use(state.registered)
     for node, machine_id in machine_ids.items():
-        service = state.registered.get(node)  # one that was removed has none until it has joined
+        service = state.registered.get(node)  # a removed node has none until it has rejoined
         own_id = swarm_nodes.registered_id(service) if service else ""
         removal_report = saved_labels.report_removal(spec, state.entries, node, own_id, listed_ids)
         if removal_report is not None:
@@ -265,14 +265,14 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
         yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
 
 
-# -- Promotes a worker that has become a server to a manager of the Swarm.
+# -- Promotion
 
 
 def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Promote a worker that has become a server to manager.
 
-    One at a time, and only while every ready manager is reachable: each promotion enlarges the
-    quorum.
+    Workers are promoted one at a time, and only while every ready manager is reachable: each
+    promotion enlarges the quorum.
     """
     ready_nodes = [node for node in state.swarm if node.state == swarm_nodes.READY]
     ready_managers = swarm_nodes.managers(ready_nodes)
@@ -289,7 +289,8 @@ def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
 def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> bool:
     """Whether this worker's entry belongs to a server of the cluster that is not about to leave.
 
-    Keys that only servers can write decide, not what root on a worker can register.
+    The decision rests on keys that only servers can write, because root on a worker can register
+    anything.
     """
     name = entry.name.lower()
     keys = KvKeys(spec.key_prefix)
@@ -303,20 +304,20 @@ def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> boo
     return claimed.value == entry.id and state.is_at_node_address(name, entry)
 
 
-# -- Makes nodes register again that the Swarm wrongly lists as down, or under a wrong name.
-#
-# When an Engine returns about 15 s after it went away, its manager can mistake the end of the old
-# session for that of the new one (swarmkit manager/dispatcher, `register`). The node then gets no
-# tasks until it registers again. It does that when its connection breaks, so each manager cuts its
-# connections from such a node. Nothing else is disturbed, and the Engine reconnects at once. This
-# also corrects a manager that the leader has mistaken for another node
-# (`restart.py`).
+# -- Wrongly listed nodes
 
 GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
 
 
 def reconnect_falsely_down(state: MembersState) -> Iterator[Change]:
-    """Yield the changes that make such nodes register again, once in each grace period."""
+    """Yield the changes that make wrongly listed nodes register again, once per grace period.
+
+    When an Engine returns about 15 s after it went away, its manager can mistake the end of the old
+    session for that of the new one (swarmkit manager/dispatcher, `register`). The node then gets no
+    tasks until it registers again. It does that when its connection breaks, so each manager cuts
+    its connections from such a node. Nothing else is disturbed, and the Engine reconnects at once.
+    This also corrects a manager that the leader has mistaken for another node (`restart.py`).
+    """
     reasons = dict(sorted(_wrongly_listed_nodes(state)))
     addresses = " ".join(reasons)
     grace_period = state.stale_status
@@ -344,14 +345,7 @@ def _wrongly_listed_nodes(state: MembersState) -> Iterator[tuple[str, str]]:
             yield entry.address, f"the Swarm calls it {entry.name}"
 
 
-# -- Reports workers that are still in the Swarm, but whose tokens Consul has lost.
-#
-# A server whose Consul is empty continues as on a new machine: it records the Swarm that it is in,
-# and creates the tokens that derive from the cluster's secrets. Only a worker knows its own token,
-# and it does not request another by itself, because servers delete tokens to keep nodes out. So an
-# operator has to trigger that, and each server shows a notice until then.
-#
-# This cannot be detected in a classic Swarm, where only Consul knows the nodes.
+# -- Lost tokens
 
 NEW_TOKEN_COMMAND = (
     f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
@@ -360,7 +354,16 @@ MAX_NAMES = 5  # in one message
 
 
 def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
-    """Return a message that names the workers without a token, and the fix; "" for none."""
+    """Return a message that lists the workers without a token, and the fix; "" for none.
+
+    Workers can still be in the Swarm after Consul has lost their tokens. A server whose Consul is
+    empty continues as on a new machine: it records the Swarm that it is in, and creates the tokens
+    that derive from the cluster's secrets. Only a worker knows its own token, and it does not
+    request a new one automatically, because servers delete tokens to keep nodes out. So an operator
+    has to trigger that, and each server shows a notice until then.
+
+    This cannot be detected in a classic Swarm, where only Consul knows the nodes.
+    """
     workers = _workers_without_token(state)
     if not workers:
         return ""
@@ -375,7 +378,7 @@ def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
 
 
 def _workers_without_token(state: MembersState) -> list[str]:
-    """Return the workers without a token that are alive in gossip and Swarm, at one address.
+    """Return the workers that lack a token, but are alive in gossip and the Swarm at one address.
 
     A new worker has its token before it joins the Swarm. A server needs none, even if it is a
     worker in the Swarm while its role changes.
@@ -394,7 +397,7 @@ def _workers_without_token(state: MembersState) -> list[str]:
     return sorted(workers)
 
 
-# -- Removes nodes that have left or are gone, their old entries, and the votes of dead managers.
+# -- Removal
 
 
 def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> tuple[str, ...]:
@@ -418,7 +421,7 @@ def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> 
 def _provider_objection(spec: NodeSpec, host: Host, node: str) -> str:
     """Ask the provider whether it still has a machine; return its objection to removal, or "".
 
-    The owner's program (`reaper.evidence`) succeeds when the machine is gone for good.
+    The owner's program (`reaper.evidence`) succeeds when the machine is permanently gone.
     """
     if spec.reaper.evidence is None:
         return ""
@@ -469,7 +472,7 @@ def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]
 def _is_renamed(state: MembersState, node: str, entry: SwarmNode) -> bool:
     """Whether this entry is in use by a machine that has another name now.
 
-    The Swarm goes on listing the old name for a while.
+    The Swarm keeps listing the old name for a while.
     """
     for name, service in state.registered.items():
         if name == node:
@@ -499,7 +502,7 @@ def _remove_old_entries(state: MembersState) -> Iterator[Change]:
     """Remove old entries of running machines that are in the Swarm under another id now.
 
     Only entries that are `down` and that no node has registered are removed: a newly elected leader
-    lists some nodes as `unknown`, and under other nodes' hostnames (tried with Engine 26.1.5).
+    lists some nodes as `unknown`, and under other nodes' hostnames (tested with Engine 26.1.5).
     """
     ids_in_use = swarm_nodes.ids_in_use(state.registered)
     for node in state.registered:
@@ -520,7 +523,8 @@ def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Chang
     """Demote dead managers that have been replaced, without waiting for their grace period.
 
     Otherwise three servers that are replaced in one day under new names leave a majority of dead
-    ones. Only managers with an absence record count: one that is just joining has no hostname yet.
+    managers. Only managers with an absence record count: a manager that is just joining has no
+    hostname yet.
     """
     managers = swarm_nodes.managers(state.swarm)
     reachable = [manager for manager in managers if manager.is_reachable]
@@ -540,25 +544,18 @@ def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Chang
             yield _demote(manager)
 
 
-# -- Tracks for how long nodes have been gone, and which of them are due to be removed.
-#
-# The acting server records each absence in Consul's KV store (`gone/NODE`), so that another server
-# can continue the count. It adds up what it has observed: each update adds the time since the last
-# one, up to a limit. So a clock that is hours off, or agents that were paused for days, bring no
-# node much closer to the end of its grace period (`reaper.after` in the spec).
-#
-# A node that left on purpose is not absent: see `Departure` in acting_server.py.
+# -- Absence records
 
 WRITES_PER_GRACE_PERIOD = 100
 MIN_INTERVAL_S = 10.0  # between two writes of a record, however short the grace period is
-MAX_ADDED_S = 60.0  # by one update of a record; two intervals if those are longer
+MAX_ADDED_S = 60.0  # the most that one update adds, or two intervals if that is longer
 DISPOSABLE_GRACE_S = 120  # if the machine has not announced its shutdown; enough for a reboot
 ENDS_SOON_S = 60.0  # this close to its end, a grace period is checked more often
 
 
 @frozen_dataclass
 class Absence:
-    """For how long a node had been gone when a server last recorded it."""
+    """How long a node had been gone when a server last recorded its absence."""
 
     gone_s: Annotated[json_records.Seconds, json_records.Key("for_s")]
     # By that server's clock, in s since 1970.
@@ -570,7 +567,7 @@ class Absence:
 
 
 def _grace_period_s(spec: NodeSpec, state: MembersState, node: str) -> int | None:
-    """Return for how long a node may be gone before it is removed; None if it never is."""
+    """Return how long a node may be gone before it is removed; None if it never is."""
     after_s = spec.reaper.after_s
     if not is_disposable(spec, state, node):
         return after_s
@@ -593,8 +590,8 @@ def _absent_nodes(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Ab
 def _overdue_nodes(spec: NodeSpec, state: MembersState) -> Iterator[str]:
     """Yield the nodes that have been gone for the whole grace period.
 
-    If the provider is queried as well (`reaper.evidence`), a node is yielded only once an interval:
-    that program is slow, and may object for days.
+    If the provider is queried as well (`reaper.evidence`), a node is yielded only once per
+    interval: that program is slow, and may object for days.
     """
     for node, absence in _absent_nodes(spec, state):
         grace_s = _grace_period_s(spec, state, node)
@@ -623,7 +620,15 @@ def _is_removal_near(spec: NodeSpec, state: MembersState) -> bool:
 
 
 def _update_absence_records(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Yield the changes that bring the absence records in Consul up to date."""
+    """Yield the changes that bring the absence records in Consul up to date.
+
+    The acting server records each absence in Consul's KV store (`gone/NODE`), so that another
+    server can continue the count. It adds up what it has observed: each update adds the time since
+    the last one, up to a limit. So a clock that is hours off, or agents that were paused for days,
+    bring no node much closer to the end of its grace period (`reaper.after` in the spec).
+
+    A node that left on purpose is not absent: see `Departure` in acting_server.py.
+    """
     keys = KvKeys(spec.key_prefix)
     for node in node_names(spec, state):
         key = keys.absence(node)
@@ -646,12 +651,12 @@ def _update_absence_records(spec: NodeSpec, state: MembersState) -> Iterator[Cha
 
 def _is_being_removed(state: MembersState, node: str) -> bool:
     """Whether the step `members` removes the node now: it is overdue, and nothing prevents it."""
-    objection = state.provider_objections.get(node)  # None: not overdue, so nobody has asked
+    objection = state.provider_objections.get(node)  # None: not overdue, so not queried
     return objection == "" and not _removal_obstacle(state, node)
 
 
 def _describe_absence(spec: NodeSpec, state: MembersState, node: str, gone_s: float) -> str:
-    """Say for how long a node has been gone, or why the provider objects to removing it."""
+    """Describe how long a node has been gone, or why the provider objects to removing it."""
     objection = state.provider_objections.get(node)
     if not objection:
         return f"{node} has been gone for {format_duration(gone_s)}"
@@ -693,7 +698,7 @@ def _write_interval_s(grace_s: int) -> float:
 
 
 def _gone_for_s(state: MembersState, absence: Absence, grace_s: int) -> float:
-    """Return for how long a node has been gone by now."""
+    """Return how long a node has been gone by now."""
     since_recorded_s = max(state.now - absence.recorded_at, 0.0)
     max_added_s = max(2 * _write_interval_s(grace_s), MAX_ADDED_S)
     added_s = min(since_recorded_s, max_added_s)
@@ -706,14 +711,14 @@ def _is_write_due(state: MembersState, absence: Absence, grace_s: int) -> bool:
     return since_recorded_s < 0 or since_recorded_s >= _write_interval_s(grace_s)
 
 
-# -- Says why a node cannot be removed, or a manager demoted, now.
+# -- Quorum checks
 
 
 def _removal_obstacle(state: MembersState, node: str) -> str:
     """Return why a node cannot be removed now, or "".
 
-    The other managers and the other voters that answer have to be a majority of all there are now.
-    Then they are a majority of those that remain, too.
+    The other managers and the other voters that answer have to be a majority of the current
+    members. They are then also a majority of the remaining members.
     """
     objection = _demotion_obstacle(state, state.swarm_entries(node))
     if objection or node not in state.voters:

@@ -8,7 +8,7 @@ The expected mounts are known from systemd, which has a unit for each line of fs
 ZFS or a script mounts are known from `paths.DISKS`, where a node records which disks its data is
 on. That file is in /etc, because `paths.STATE` can be on the missing disk.
 
-A node that has its data is never held up, whatever fstab says. The reasons are in
+A node that has its data is never delayed, whatever fstab contains. The reasons are in
 docs/decisions/0021-a-disk-that-is-away.md.
 """
 
@@ -53,11 +53,11 @@ class DisksState:
     recorded: Mapping[Path, DataDisk] = field(default_factory=dict)  # by directory
     has_identity: bool = True
     has_consul_data: bool = True
-    has_swarm_state: bool = True  # the Engine's data says that it is in a Swarm
+    has_swarm_state: bool = True  # the Engine's data shows that it is in a Swarm
     has_containers: bool = True
     # By unit, the disk that was mounted over the unit's files after it had started:
     late_mounts: Mapping[str, Mount] = field(default_factory=dict)
-    containers: Sequence[str] = ()  # the Engine's, if it is one of those units
+    containers: Sequence[str] = ()  # the Engine's containers, if it is one of those units
 
     def is_disk_missing(self, directory: Path) -> bool:
         """Whether nothing is mounted any more at this directory's recorded mount point."""
@@ -112,7 +112,8 @@ def _with_late_mounts(
     """Add the daemons that still use files which a later mount has hidden.
 
     An Engine that is in a Swarm is left alone, because the files that it uses are this node's data.
-    So is its containerd, which after a restart would end the containers that it does not find.
+    The same applies to its containerd, which after a restart would end the containers that it does
+    not find.
     """
 
     def late_mount(unit_name: str) -> Mount | None:
@@ -147,7 +148,7 @@ def parse_containerd_root(config: str | None) -> Path:
     return Path(root[2]) if root else CONTAINERD_ROOT
 
 
-# -- disks that are missing or were mounted late
+# -- Missing and late disks
 
 
 def check_missing_disks(state: DisksState) -> Plan | None:
@@ -193,7 +194,7 @@ def _await_mount(mount: Mount) -> Plan:
 
 
 def _is_other_disk(before: DataDisk, now: DataDisk) -> bool:
-    """Whether these are certainly two disks: a name such as /dev/sdb can change at each boot."""
+    """Whether these are certainly different disks: a name like /dev/sdb can change at boot."""
     names = (before.disk, now.disk)
     return before.disk != now.disk and not any(name.startswith("/dev/") for name in names)
 
@@ -222,7 +223,7 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
     return change(*restarts)
 
 
-# -- the record
+# -- The record
 
 
 def update_record(state: DisksState) -> Plan | None:

@@ -28,7 +28,7 @@ from nodeagent.spec.address import interface_with_address, node_address
 from nodeagent.spec.daemon_json import DRIVER_MTU
 from nodeagent.spec.spec import NodeSpec
 
-DEFAULT_MTU = 1500  # also if an interface has more: the path to other nodes often has not
+DEFAULT_MTU = 1500  # even if an interface has more: the path to other nodes often does not
 MIN_MTU = 1280  # of IPv6 (RFC 8200), and so of any network; root on a worker may report anything
 WIREGUARD_OVERHEAD_BYTES = 60  # the headers of IPv4, UDP and WireGuard, and its authentication tag
 GRACE_PERIOD_S = 600.0  # briefly trying another MTU must not restart all Engines
@@ -47,7 +47,7 @@ def parse(text: str | None) -> int:
 class Mtus:
     """The MTUs of the network below this node's overlay networks."""
 
-    interface: int = DEFAULT_MTU  # what the interface with the cluster address leaves for them
+    interface: int = DEFAULT_MTU  # of the cluster address's interface, less any overhead
     own: int = DEFAULT_MTU  # the one that this node uses and publishes
     cluster: int = DEFAULT_MTU  # the smallest of any node
     is_new: bool = False  # the node has not been in a Swarm yet

@@ -2,10 +2,10 @@
 
 The step `dns` compares only settings, because it comes before Consul runs. This step looks up
 `consul.service.DOMAIN` through the C library, as the machine's programs do. No step requires it, so
-its wait keeps the node from being ready, and holds up no other work.
+its wait keeps the node from being ready, and delays no other step.
 
-One success is enough until the next boot, or until `dns` sets up names differently. So a node at
-rest makes no lookup, and stays ready when one fails: `diagnose` reports that (use.names).
+One success is enough until the next boot, or until `dns` sets up names differently. So an idle node
+makes no lookups, and stays ready if lookups fail later: `diagnose` reports that (use.names).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from nodeagent.spec.spec import NodeSpec
 
 @frozen_dataclass
 class LookupState:
-    """How names are set up now, and how they were when one last resolved."""
+    """The current DNS settings, and the settings with which a name last resolved."""
 
     # The environment of nodeagent-dns.service. None: the node is adopted, and its DNS is as found.
     settings: str | None

@@ -1,7 +1,7 @@
 """Resolves the spec for this machine: node.yaml is the same on many, and leaves values open.
 
-Those are the provider's metadata, which of its addresses the machine has in the cluster, and what
-runs its Consul. Everything that runs steps or reads these values gets its `NodeSpec` here.
+The open values are the provider's metadata, which of its addresses the machine has in the cluster,
+and what runs its Consul. Everything that runs steps or reads these values gets its `NodeSpec` here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 
 
 def load(host: Host, path: Path | None = None, *, may_ask_provider: bool = True) -> NodeSpec:
-    """Read this node's spec, by default from paths.SPEC, and resolve it. Raises as `resolve`."""
+    """Read this node's spec, by default from paths.SPEC, and resolve it. Raises like `resolve`."""
     spec = spec_file.load(path or paths.SPEC, Spec)
     return resolve(spec, host, may_ask_provider=may_ask_provider)
 
@@ -28,8 +28,8 @@ def load(host: Host, path: Path | None = None, *, may_ask_provider: bool = True)
 def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpec:
     """Return the spec with this machine's own values.
 
-    Raises HostError when the provider's metadata is needed and cannot be had, and SpecError when it
-    lacks a value. A caller that must change nothing passes `may_ask_provider=False`, because the
+    Raises HostError when the provider's metadata is needed and is unavailable, and SpecError when
+    it lacks a value. A caller that must change nothing passes `may_ask_provider=False`, because the
     provider's answer is cached in a file.
     """
     if not may_ask_provider:
@@ -40,7 +40,7 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
 
 
 def with_address(spec: Spec, host: Host) -> Spec:
-    """Resolve only the metadata and the address, where no Engine may be asked. Raises likewise."""
+    """Resolve only the metadata and address, without querying an Engine. Raises like `resolve`."""
     spec = spec_address.fetch_metadata(spec, host)
     try:
         identity = host.files.read(paths.IDENTITY)

@@ -1,4 +1,4 @@
-"""The step `quorum`: waits until Consul has a leader, SRV records name a majority, and reads work.
+"""The step `quorum`: waits until Consul has a leader, SRV records list a majority, and reads work.
 
 SRV records alone prove nothing, because Consul serves them from stale state when the quorum is
 lost.
@@ -7,6 +7,11 @@ lost.
   every other node waits for them.
 - Without one, the step finds out why the servers do not reach each other: mismatched keys, names
   that do not resolve, servers that are down, or a cloud auto-join that Consul has stopped retrying.
+
+A new server whose spec has `restore` waits in this step until the backup is restored. Until then it
+admits no node and creates no Swarm. The restore starts once Consul has a leader. It runs in a
+transient unit (agent/features/cluster_backups/cluster_restore.py), because the agent's sandbox
+cannot write the Engine's data.
 """
 
 from __future__ import annotations
@@ -59,14 +64,14 @@ _FIX_FOR_WRONG_KEYS = (
 
 @frozen_dataclass
 class QuorumState:
-    """What this node sees of the cluster: its records if it has a leader, else why it has none."""
+    """This node's view of Consul: the cluster's records if there is a leader, else why not."""
 
     address: str  # this node's
     leader: str  # ADDRESS:PORT; "" for none
     members: tuple[Member, ...]  # of the gossip pool, with this node; () on a worker with a leader
-    unmet_leader: str = ""  # its address, if this server follows it and their gossip has not met
-    servers_by_srv: tuple[str, ...] = ()  # names that Consul's DNS gives its servers
-    join_addresses: tuple[str, ...] = ()  # where `join` says the servers are
+    unmet_leader: str = ""  # its address, if this server follows it but lacks it in gossip
+    servers_by_srv: tuple[str, ...] = ()  # the servers' names in Consul's DNS
+    join_addresses: tuple[str, ...] = ()  # the servers' addresses according to `join`
     unresolved_names: tuple[str, ...] = ()  # names in `join` that have no address
     # Whether Consul has the token that this node sends; None: its ACL system has not started yet.
     is_token_known: bool | None = True
@@ -75,13 +80,13 @@ class QuorumState:
     voters: tuple[str, ...] | None = None  # read only if too many members claim to be servers
     new_voter_names: str | None = None  # the new text of paths.VOTER_NAMES, if it has to be written
     key_problem: str = ""  # why this node's keys do not work with those of the others
-    # The keys of a `leave`, or of a drain for a restart, that this node has no more use for.
+    # The keys of a `leave`, or of a drain for a restart, that this node no longer needs.
     outdated_requests: tuple[str, ...] = ()
-    had_quorum: bool = False  # this is a server, and it was in the cluster when that had a quorum
+    had_quorum: bool = False  # this server was in the cluster when that had a quorum
     is_alone: bool = False  # it uses cloud auto-join, sees no other node, and never was in a Swarm
     alone_grace: GracePeriod = GracePeriod(paths.CONSUL_ALONE)
     legacy_acls_grace: GracePeriod = GracePeriod(paths.CONSUL_LEGACY_ACLS)
-    restore: UnfinishedRestore | None = None  # it has to end first
+    restore: UnfinishedRestore | None = None  # it has to finish first
 
     @property
     def live_servers(self) -> tuple[Member, ...]:
@@ -95,7 +100,7 @@ class QuorumState:
         return tuple(member for member in living if member.address != self.address)
 
 
-# -- observing
+# -- Observation
 
 
 def observe(spec: NodeSpec, host: Host) -> QuorumState:
@@ -116,7 +121,7 @@ def observe(spec: NodeSpec, host: Host) -> QuorumState:
         members=host.consul.members() if needs_members else (),
         legacy_acls_grace=GracePeriod.observe(host, paths.CONSUL_LEGACY_ACLS),
     )
-    # After a power cut, Raft finds its peers again. Gossip tries each only once, and Consul
+    # After a power cut, Raft finds its peers again. Gossip tries each peer only once, and Consul
     # forwards no request to a leader that is not among its members.
     leader_address = leader.partition(":")[0]
     if leader and spec.is_server and all(each.address != leader_address for each in state.members):
@@ -161,7 +166,10 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
 
 
 def _outdated_requests(spec: NodeSpec, host: Host) -> Iterator[str]:
-    """They are withdrawn in this step, because it also runs while the Engine's step is blocked."""
+    """Yield the keys of this node's leave and drain requests that no longer apply.
+
+    This step withdraws them, because it runs even while the step `engine` is blocked.
+    """
     entries = readable_entries(spec, host)
     keys, node = kv_keys.KvKeys(spec.key_prefix), host.network.hostname()
     if entries.get(keys.leaving(node), ABSENT).value:  # `leave` stops the agent first
@@ -241,7 +249,7 @@ def _find_key_problem(spec: NodeSpec, host: Host, state: QuorumState) -> str:
         server_count += 1  # this node
     if server_count < spec.majority:
         return ""
-    name = secrets.certificate_names(spec, "")[0]  # the one that all servers have
+    name = secrets.certificate_names(spec, "")[0]  # the name that all servers share
     for server in servers:
         refusal = host.consul.probe_tls(server, name)
         if refusal:
@@ -267,11 +275,11 @@ def _find_gossip_key_problem(host: Host, state: QuorumState) -> str:
     )
 
 
-# -- planning
+# -- Planning
 
 
 def diff(spec: NodeSpec, state: QuorumState) -> Plan:
-    """Wait for a leader and a majority of servers in DNS; join servers that `join` names."""
+    """Wait for a leader and a majority of servers in DNS; join the servers listed in `join`."""
     if state.key_problem:
         return block(state.key_problem, fix=_FIX_FOR_WRONG_KEYS)
     if state.unmet_leader:
@@ -297,7 +305,7 @@ def diff(spec: NodeSpec, state: QuorumState) -> Plan:
 
 
 def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
-    """Make sure that Consul knows this node's token and the ACLs, and DNS names the servers."""
+    """Make sure that Consul knows this node's token and the ACLs, and DNS lists the servers."""
     if state.is_token_known is None:
         return _wait_for_acls(spec, state)
     if not state.is_token_known:
@@ -306,7 +314,7 @@ def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
         acl_changes = cluster_acl_changes(spec, state.acls)
         if acl_changes:
             return change(*acl_changes)
-    # Before DNS, which names the old servers halfway through a restore.
+    # This precedes the DNS check, because DNS lists the old servers halfway through a restore.
     if state.restore is not None:
         return _diff_restore(state.restore)
     servers_in_dns = _count_servers_in_dns(state)
@@ -342,7 +350,7 @@ def _restart_consul(spec: NodeSpec, reason: str) -> Change:
 
 
 def _count_servers_in_dns(state: QuorumState) -> int:
-    """Count the servers that SRV records name; those without a vote do not count, if known."""
+    """Count the servers in the SRV records, except those that are known to have no vote."""
     if state.voters is None:
         return len(state.servers_by_srv)
     names = [target.partition(".")[0] for target in state.servers_by_srv]
@@ -403,11 +411,7 @@ def _handle_unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:
     )
 
 
-# -- Makes a new server whose spec has `restore` wait until the backup is restored.
-#
-# Until then it admits no node and creates no Swarm. The step `quorum` calls this once Consul has a
-# leader. The restore runs in a transient unit (agent/features/cluster_backups/cluster_restore.py),
-# because the agent's sandbox cannot write the Engine's data.
+# -- Restoring a backup
 
 START_RESTORE = StartTransientUnit(
     paths.RESTORE_UNIT,
@@ -427,7 +431,8 @@ class UnfinishedRestore:
 def needs_restore(spec: Spec, host: Host) -> bool:
     """Whether this server has to restore a backup.
 
-    The key `restore` stays in its spec for ever, so it counts only until the server is in a Swarm.
+    The key `restore` stays in its spec permanently, so it counts only until the server is in a
+    Swarm.
     """
     if not spec.is_server or not spec.restore.sha256:
         return False
@@ -451,7 +456,7 @@ def _observe_restore(spec: NodeSpec, host: Host) -> UnfinishedRestore | None:
 
 
 def _diff_restore(restore: UnfinishedRestore) -> Plan:
-    """Start the restore if it does not run; otherwise wait or block as its progress says."""
+    """Start the restore if it is not running; otherwise wait or block on its progress."""
     progress = restore.progress
     if not restore.is_running:
         return change(START_RESTORE)

@@ -42,7 +42,7 @@ from nodeagent.spec.spec import NodeSpec
 
 @frozen_dataclass
 class HostnameState:
-    """The name that the Swarm has for this node if that is wrong, and since when it is."""
+    """The Swarm's name for this node if that name is wrong, and since when it has been wrong."""
 
     wrong_name: str | None = None  # "": the name is right; None: it is unknown at the moment
     grace_period: GracePeriod = GracePeriod(paths.HOSTNAME_MISMATCH)  # its fault is the wrong name
@@ -70,10 +70,10 @@ class OwnDrain:
 
 @frozen_dataclass
 class RestartState:
-    """What is pending on this node, who holds the lock, and what forbids a restart now."""
+    """This node's pending restart, the maintenance lock, and any objection to a restart."""
 
     node: str  # this node's name, under which it takes the lock
-    pending: PendingAction | None  # what the Engine has yet to do about its options
+    pending: PendingAction | None  # what the Engine still has to do to apply its options
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: MaintenanceLock
     objection: Objection | None = None  # to the restart or reboot that is due
@@ -135,7 +135,11 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
 
 
 def _observe_drain(spec: NodeSpec, host: Host, state: RestartState) -> OwnDrain:
-    """A reboot has its own drain, and the servers cannot drain a node that the Swarm mistakes."""
+    """Observe this node's drain, and whether the restart needs one.
+
+    A reboot has its own drain, and the servers cannot drain a node that the Swarm lists under the
+    wrong name.
+    """
     keys = KvKeys(spec.key_prefix)
     request_key, status_key = keys.drain_request(state.node), keys.drain_status(state.node)
     entries = host.consul.get(request_key, status_key)
@@ -215,7 +219,7 @@ def release_lock(_spec: NodeSpec, state: RestartState) -> Plan:
 
 
 def _drain(state: RestartState) -> Plan | None:
-    """Have the tasks moved first; None when they are, or if the servers do not answer in time."""
+    """Request a drain first; None once it has ended, or if the servers do not answer in time."""
     drain = state.drain
     if not drain.is_needed:
         return None
@@ -231,17 +235,7 @@ def _drain(state: RestartState) -> Plan | None:
     return wait("this node's tasks to move to others, before its Engine restarts")
 
 
-# -- Has the Engine restarted when the Swarm lists it under another name than its machine's
-# hostname.
-#
-# During an election, a request can be forwarded by two managers. The leader then attributes it to
-# the first of them (swarmkit ca/forward.go), and may list that manager with the name and the labels
-# of the requesting node, until it registers again. The other managers make it do so
-# (`members.py`), unless it is their leader. Also, an Engine with a hostname of its
-# own (ProtectHostname=) keeps the one that the machine had when the Engine started.
-#
-# Tasks that are pinned to a name then run on the wrong machine. So the step `restart` restarts the
-# Engine, once for each wrong name in a boot.
+# -- Wrong host names
 
 # An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
 GRACE_PERIOD_S = 150.0
@@ -273,7 +267,18 @@ def _name_in_swarm(host: Host, engine: EngineInfo | None) -> str | None:
 
 
 def _plan_restart_for_hostname(state: HostnameState) -> tuple[Change, ...]:
-    """Return the changes that start or end the grace period, and mark a restart once it is over."""
+    """Return the changes that start or end the grace period, and mark a restart once it is over.
+
+    The Swarm can list an Engine under a name other than its machine's host name. During an
+    election, a request can be forwarded by two managers. The leader then attributes it to the first
+    of them (swarmkit ca/forward.go), and may list that manager with the name and the labels of the
+    requesting node, until it registers again. The other managers make it do so (`members.py`),
+    unless it is their leader. Also, an Engine with a hostname of its own (ProtectHostname=) keeps
+    the one that the machine had when the Engine started.
+
+    Tasks that are pinned to a name then run on the wrong machine. So the step `restart` restarts
+    the Engine, once for each wrong name in a boot.
+    """
     grace_period, wrong_name = state.grace_period, state.wrong_name
     if wrong_name == "" and grace_period.is_started:
         return (grace_period.clear(),)

@@ -74,12 +74,12 @@ class SavedLabels:
 
 
 def _is_inherited(label: str) -> bool:
-    """The label of a volume goes only where its data is, which the step `locations` knows."""
+    """Whether a label is restored. A volume's label is not: the step `locations` sets that."""
     return label != CORDON_LABEL and not label.startswith(LOCATION_PREFIX)
 
 
 def labels_key(spec: NodeSpec, node: str) -> str:
-    """Return the record's key in Consul. Workers cannot write it: labels decide what they get."""
+    """Return the record's key. Workers cannot write it, because labels decide what they receive."""
     return f"{spec.key_prefix}swarm/places/{node}"
 
 
@@ -102,7 +102,7 @@ def restore_and_save(
     machine_id: str,
     former: Sequence[SwarmNode],
 ) -> Iterator[Change]:
-    """Restore a node's settings if it has joined again, and save those that it has now.
+    """Restore a node's settings if it has rejoined, and save its current settings.
 
     `entries` are Consul's keys, `own` is the node in the Swarm under the id that it uses, and
     `former` are the unused entries of its name. `machine_id` is its node id in Consul.
@@ -110,7 +110,7 @@ def restore_and_save(
     node = own.name
     current = SavedLabels.from_node(own, machine_id)
     ids_left = _ids_left_on_purpose(spec, entries, node)
-    if current.swarm_id in ids_left:  # it is `nodeagent leave` that drains it, not the owner
+    if current.swarm_id in ids_left:  # `nodeagent leave` drains it, not the owner
         return
     recorded = _read_record(spec, entries, node)
     if recorded is not None and recorded.swarm_id == current.swarm_id:
@@ -122,7 +122,7 @@ def restore_and_save(
     previous = _previous_settings(recorded, machine_id, former)
     if previous.swarm_id in ids_left:
         previous = SavedLabels.default(machine_id)
-    # What the owner has given it since then is newer, and stays.
+    # Settings that the owner has made since then are newer, and are kept.
     restored_labels = {}
     for name, value in previous.labels.items():
         if name not in current.labels and _is_inherited(name):
@@ -138,7 +138,7 @@ def restore_and_save(
             f"give {node}, which has joined the Swarm again, its labels and availability back",
             availability=availability if availability != current.availability else "",
             labels=restored_labels,
-            is_forced=True,  # if it is drained, then by the owner
+            is_forced=True,  # if it was drained, the owner drained it
         )
     if recorded is not None or not restored.is_default:
         yield _write_record(spec, node, restored, entries)
@@ -181,8 +181,8 @@ def _previous_settings(
 ) -> SavedLabels:
     """Return this machine's last settings: from its old entry, or else from the record.
 
-    If there are none, the default is returned. A new machine with the name of an earlier one gets
-    that, too.
+    If there are none, or this is a new machine with the name of an earlier one, the default is
+    returned.
     """
     default = SavedLabels.default(machine_id)
     former_settings = [SavedLabels.from_node(node, machine_id) for node in former]
@@ -200,11 +200,11 @@ def _previous_settings(
     return recorded
 
 
-# -- nodes that the Swarm has removed
+# -- Removed nodes
 
 
 def removal_status_key(spec: NodeSpec, node: str) -> str:
-    """Return the key where a node asks whether the Swarm has removed it, and gets the answer.
+    """Return the key where a node asks whether the Swarm has removed it, and reads the answer.
 
     The value is `asked ID`, and then `removed ID …`; there is no answer while the node is listed.
     """

@@ -1,9 +1,9 @@
 """The step `secrets`: writes this node's keys, tokens and certificate to the files Consul reads.
 
-`/etc/nodeagent/secrets.json` holds what the cluster's nodes share. The node adds a file with tokens
-that it creates itself, and a server also issues its own certificate. From these the step writes
-four files: the CAs, the certificate with its key, the gossip key with the tokens of Consul's agent,
-and the tokens that this program sends to Consul.
+`/etc/nodeagent/secrets.json` contains the secrets that the cluster's nodes share. The node adds a
+file with tokens that it creates itself, and a server also issues its own certificate. From these
+the step writes four files: the CAs, the certificate with its key, the gossip key with the tokens of
+Consul's agent, and the tokens that this program sends to Consul.
 
 They are not part of consul.json, because they change while Consul runs, and a reload is enough for
 them. This step only marks the reload as pending; the step `consul` performs it.
@@ -54,7 +54,7 @@ _CONSUL_FILES = (
 
 @frozen_dataclass
 class LoadedSecrets:
-    """The content of secrets.json, and what derives from it."""
+    """The content of secrets.json, and the keys that derive from it."""
 
     secrets: Secrets
     keys: DerivedKeys
@@ -85,8 +85,8 @@ class SecretsState:
     node_tokens: str | None = field(default=None, repr=False)  # the text of a NodeTokens
     files: Mapping[Path, str | None] = field(default_factory=dict, repr=False)
     keyring: str | None = field(default=None, repr=False)  # Consul's own file of gossip keys
-    reaches_cluster: bool = False  # Consul does; checked only if its keyring lacks our key
-    consul_version: str = ""  # for the names of keys
+    reaches_cluster: bool = False  # whether Consul does; checked only if it lacks our key
+    consul_version: str = ""  # determines the key names
 
 
 def observe(spec: NodeSpec, host: Host) -> SecretsState:
@@ -215,7 +215,7 @@ def diff(spec: NodeSpec, state: SecretsState) -> Plan:
 def _update_files(
     spec: NodeSpec, state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
 ) -> Plan:
-    """Write those of Consul's files that are missing or outdated."""
+    """Write Consul's files if they are missing or outdated."""
     if _has_outdated_client_certificate(state, loaded.secrets):
         assert state.certificate is not None
         return _block_on_invalid_certificate(
@@ -242,7 +242,7 @@ def _write_and_mark_reload(
 
 
 def _recovery_token(consul_keys: str | None) -> Secret | None:
-    """Return the agent recovery token in keys.json; a running Consul reloads for no other token."""
+    """Return the agent recovery token in keys.json; a running Consul needs it to reload."""
     try:
         acl_tokens = json_text.parse(consul_config.keys_for_version(consul_keys or "", version=""))[
             "acl"
@@ -377,7 +377,7 @@ def _has_our_key(keyring: str, keys: DerivedKeys) -> bool:
 
 
 def _block_on_other_keyring(spec: NodeSpec, state: SecretsState) -> Plan:
-    """Block because Consul's keyring, which it prefers, differs from the configured gossip key.
+    """Block because Consul's keyring, which takes precedence, lacks the configured gossip key.
 
     If Consul reaches the cluster, the keyring is the right one, and this node would drop out of the
     cluster without it.
@@ -433,7 +433,7 @@ def block_until_valid(subject: str, certificate: Certificate, now: float) -> Pla
 
 
 def _describe_time_left(state: SecretsState) -> str:
-    """Return the step's summary, in the largest unit of time of which at least two are left."""
+    """Return the step's summary: the certificate's remaining validity."""
     assert state.certificate is not None
     left_s = state.certificate.not_after - state.now
     unit = "minutes"
@@ -445,10 +445,6 @@ def _describe_time_left(state: SecretsState) -> str:
         unit = "hours"
         count = left_s // 3600
     return f"certificate valid for {count:.0f} more {unit}"
-
-
-# -- The changes to certificates, tokens and secrets; agent/converge/cluster_changes.py says what
-# holds for them.
 
 
 @frozen_dataclass
@@ -496,8 +492,8 @@ class CreateNodeToken:
 
     path: Path
     present: NodeTokens | None  # what the file holds now
-    generation: str  # of the cluster's tokens; "": none, for servers need only the recovery token
-    recovery: Secret | None = None  # the recovery token that Consul knows, where this file was lost
+    generation: str  # of the cluster's tokens; "": servers need only the recovery token
+    recovery: Secret | None = None  # the recovery token that Consul knows, if this file was lost
 
     def __str__(self) -> str:
         return "create this node's own token"
@@ -527,7 +523,7 @@ class SendWorkerRequest:
     key: str
     request: TokenRequest | EngineRequest = field(repr=False)
     secret: Secret
-    authority: str = field(repr=False)  # the certificate of the CA whose key servers alone have
+    authority: str = field(repr=False)  # the certificate of the CA, whose key only servers have
     seen_index: int
     what: str  # completes "ask the servers for …"
 

@@ -38,12 +38,12 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
 TTL_CHECKED_SERVICES = (NODE_SERVICE, ENGINE_SERVICE)  # the agent updates their TTL checks
-CHECK_TTL_S = 90  # updates come about every 30 s: one late round raises no alarm, and three do
+CHECK_TTL_S = 90  # updates come about every 30 s, so only three missed updates fail the check
 
 
 @frozen_dataclass
 class ServicesState:
-    """What this node offers, and what is registered for it in Consul."""
+    """The services that this node offers, and its registrations in Consul."""
 
     address: str  # this node's cluster address
     engine: EngineInfo | None  # None while it does not answer

@@ -97,7 +97,7 @@ def restore_with_old_keys(
 
 
 def plan_restart_after_restore(restored: RestoreRecord) -> Plan:
-    """Have the step `restart` restart the Engine, once for each restore."""
+    """Make the step `restart` restart the Engine, once for each restore."""
     return change(mark_restart_pending(), WriteFile(paths.RESTORE_SEEN, str(restored.at), 0o600))
 
 
@@ -122,7 +122,7 @@ def redirect_unit(
 ) -> StartTransientUnit:
     """Return a unit that redirects what the Engine sends to these former addresses to `manager`.
 
-    It has the NAT rules while it runs; they are removed however it ends.
+    The NAT rules exist only while the unit runs; they are removed however it ends.
     """
     ports = (
         (managers, port_numbers.SWARM_MANAGER_PORT),

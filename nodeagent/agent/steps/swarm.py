@@ -1,11 +1,11 @@
 """The step `swarm`: makes this node a member of the cluster's one Swarm.
 
-There are two kinds: the Engine's own, which is in this file, and a classic one, which runs in
-containers (`agent/classic/classic_swarm.py`). The first server that gets here records the cluster's
-kind in Consul, and each node records its own on its disk; neither changes by itself. This module
-makes the two agree, and leaves the rest to the module of that kind. A node that has no kind of its
-own yet follows the cluster; one that became the other kind earlier, or does not support this one,
-is blocked.
+There are two kinds: the Engine's own (native) Swarm, which `diff_native` handles, and a classic
+Swarm, which runs in containers (`agent/classic/classic_swarm.py`). The first server that gets here
+records the cluster's kind in Consul, and each node records its own on its disk; neither changes
+automatically. This module makes the two agree, and then plans the membership for that kind. A node
+that has no kind of its own yet follows the cluster; a node that has already recorded the other
+kind, or does not support the cluster's kind, is blocked.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class SwarmState:
     """This node's membership in its Swarm, and which kind of Swarm the cluster has agreed on."""
 
     mode: Mode  # this node's kind of Swarm
-    agreed: Entry | None  # the cluster's kind, as Consul has it; None before a server recorded it
+    agreed: Entry | None  # the cluster's kind in Consul; None until a server has recorded it
     member: NativeState | MembershipState | None  # None if the Engine does not support the kind
     containers: tuple[str, ...] = ()  # left over on a node whose Swarm was classic before
 
@@ -127,7 +127,7 @@ def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:
 
 
 def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
-    """Have a server record the cluster's kind; a node in a native Swarm need not wait for it."""
+    """Record the cluster's kind on a server; a native worker need not wait for that."""
     if spec.is_server:
         key = swarm_mode.cluster_mode_key(spec)
         reason = f"record that the cluster's Swarm is {kind}"
@@ -154,30 +154,14 @@ def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
     )
 
 
-# -- Makes this Engine a member of the cluster's one native Swarm, in the role of the spec.
-#
-# The cluster's record in Consul says which Swarm that is and how far its initialisation has come;
-# `shared/records/swarm_records.py` describes the phases. `diff` follows them:
-#
-# - Before the record is published, a server advances it by one phase a round (`_initialise`).
-# - Afterwards, each node joins the recorded Swarm, and leaves any other one that nobody needs.
-#
-# A server that lost the race, or was interrupted, may have created a Swarm of its own: with the
-# cluster's label, but with no other nodes and nothing in it. Such a Swarm is left. One that has
-# other nodes or services is for an operator to leave, because a Swarm is gone once all its managers
-# have left. If the record itself is lost, with all of Consul's data, the Swarm that the managers
-# are in is recorded again. An adopted Swarm is recorded in the same way (`deferred.py`).
-#
-# Managers join one at a time, under a lock in Consul, because each join changes the size of their
-# quorum. The second and third may join together, since two managers cannot tolerate a failure
-# either. The Swarm's leader adds them one after the other (swarmkit manager/state/raft, `Join`).
+# -- The native Swarm
 
 _AWAITED_MANAGER = "a Swarm manager to be registered in Consul"  # what a node waits for
 _LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never published"
 _HINT_IF_REMOVED = (
     "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
 )
-# The Engine's Swarm states that only an operator can end, each with the fix.
+# The Engine's Swarm states that only an operator can resolve, each with the fix.
 _FIX_BY_SWARM_STATE = {
     "locked": "docker swarm unlock",
     "error": "systemctl restart docker.service; if that changes nothing, and the other managers "
@@ -189,7 +173,26 @@ _FIX_FOR_ONLY_MANAGER = (
 
 
 def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
-    """Be in the cluster's one Swarm, which the first server to claim it initialises."""
+    """Make this Engine a member of the cluster's native Swarm, in the role of the spec.
+
+    The first server that claims the cluster's record in Consul initialises the Swarm. The record
+    identifies that Swarm and the phase of its initialisation; `shared/records/swarm_records.py`
+    describes the phases. This function follows them:
+
+    - Before the record is published, a server advances it by one phase per round (`_initialise`).
+    - Afterwards, each node joins the recorded Swarm, and leaves any other one that nobody needs.
+
+    A server that lost the race, or was interrupted, may have created a Swarm of its own: with the
+    cluster's label, but with no other nodes and nothing in it. Such a Swarm is left. Only an
+    operator may leave a Swarm that has other nodes or services, because a Swarm is gone once all
+    its managers have left. If the record itself is lost, with all of Consul's data, the Swarm that
+    the managers are in is recorded again. An adopted Swarm is recorded in the same way
+    (`deferred.py`).
+
+    Managers join one at a time, under a lock in Consul, because each join changes the size of their
+    quorum. The second and third may join together, since two managers cannot tolerate a failure
+    either. The Swarm's leader adds them one after the other (swarmkit manager/state/raft, `Join`).
+    """
     swarm = state.swarm
     if swarm is None:
         return wait("docker.service to answer on its socket")
@@ -220,8 +223,7 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
 def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:
     """Return the plan for an Engine that cannot be in any Swarm in its present state, or None."""
     if f"{_manager_endpoint(state.address)}: bind: cannot assign" in swarm.error:
-        # The Engine never retries by itself. Some machines get their private network late in the
-        # boot.
+        # The Engine never retries. Some machines get their private network late in the boot.
         reason = f"it started before {state.address} was there"
         return change(RestartUnit(paths.ENGINE_UNIT, reason))
     if swarm.state in _FIX_BY_SWARM_STATE:
@@ -243,13 +245,13 @@ def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo
     return None
 
 
-# -- before the Swarm is published
+# -- Before publication
 
 
 def _plan_before_publication(
     spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord | None
 ) -> Plan:
-    """The cluster has no Swarm yet: have a server create it, and leave no Swarm that is in use."""
+    """Plan for a cluster without a Swarm: a server creates it. Never leave a Swarm in use."""
     if swarm.state == "pending":
         return wait("the Engine to reach its Swarm's managers")
     is_active = swarm.state == "active"
@@ -302,7 +304,7 @@ def _initialise(
 
 
 def _init_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
-    """Have this Engine initialise the Swarm; `session` is the one of the intent."""
+    """Initialise the Swarm on this Engine; `session` is the session that wrote the intent."""
     swarm_init = InitSwarm(
         address=state.address,
         cluster=spec.cluster,
@@ -333,13 +335,13 @@ def _publish(
     )
 
 
-# -- once it is published
+# -- After publication
 
 
 def _plan_membership(
     spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord
 ) -> Plan:
-    """Have this Engine be in the recorded Swarm, and in no other."""
+    """Make this Engine a member of the recorded Swarm, and of no other."""
     if swarm.state == "inactive":
         return _join(spec, state, record)
     if swarm.cluster_id and swarm.cluster_id != record.swarm_id:
@@ -370,9 +372,9 @@ def _plan_membership(
 
 
 def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """The Engine waits for managers that may have removed it; ask the servers whether they have.
+    """Wait for the managers, and ask the servers whether the managers have removed this node.
 
-    A manager does not ask: it leaves its Swarm only when the owner gives that up (`recover`).
+    A manager does not ask: it leaves its Swarm only when the owner abandons that Swarm (`recover`).
     """
     if swarm.node_id and not swarm.is_manager:
         query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
@@ -395,7 +397,7 @@ def _recovery_hint(spec: NodeSpec, state: NativeState) -> str:
 def _plan_for_other_swarm(
     spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord
 ) -> Plan:
-    """This Engine's Swarm is not the recorded one: decide which of the two is to stay."""
+    """Decide which Swarm to keep when this Engine's Swarm is not the recorded one."""
     if _is_left_over(spec, state, swarm):
         return change(LeaveSwarm(_LEFT_OVER_REASON))
     if state.is_swarm_of_most_servers:  # somebody has moved most servers to it by hand
@@ -410,7 +412,7 @@ def _plan_for_other_swarm(
 
 
 def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """Have another server promote this one (step `members`); block if a worker is a manager."""
+    """Wait for another server to promote this server; block if a worker is a manager."""
     if not spec.is_server:
         return block(
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
@@ -427,7 +429,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
 
 def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: SwarmRecord) -> Plan | None:
     """Remove this node's former Swarm entries, and release its locks; None if that is done."""
-    if state.former_entries:  # before another one joins: a former manager counts in the quorum
+    if state.former_entries:  # before another manager joins: a former one counts in the quorum
         changes: list[Change] = []
         for entry in state.former_entries:
             changes += saved_labels.save_before_removal(
@@ -452,7 +454,7 @@ def _remove_former_entry(former: SwarmNode) -> Change:
     return RemoveSwarmNode(former.id, former.name)
 
 
-# -- joining
+# -- Joining
 
 
 def _join(spec: NodeSpec, state: NativeState, record: SwarmRecord) -> Plan:
@@ -531,7 +533,7 @@ def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1)
 
 
 def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """The machine's address is not the one that its Engine advertises: leave, then join again.
+    """Leave the Swarm and rejoin it, because the Engine advertises the machine's old address.
 
     A manager's Engine cannot be given a new address (docs/decisions/0014). Its old entry counts in
     the managers' quorum until it is demoted, so the others need a quorum without it.
@@ -564,7 +566,7 @@ def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo)
 
 
 def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
-    """Say that these managers (by ip:port) do not answer, by their nodes' names if known."""
+    """Report that these managers (by ip:port) do not answer, by their nodes' names if known."""
     names = []
     for manager in managers:
         address = manager.rpartition(":")[0]
@@ -574,17 +576,17 @@ def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
     return f"{subject} {verb} not"
 
 
-# -- certificates
+# -- Certificates
 
 _DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
-# An Engine renews its certificate after 50 to 80 % of its life (swarmkit ca/config.go), so more
-# than a year of this is left whenever a machine is switched off.
+# An Engine renews its certificate after 50 to 80 % of its validity (swarmkit ca/config.go), so more
+# than a year is left whenever a machine is switched off.
 CERTIFICATE_LIFE_S = 6 * 365 * DAY_S
 _EXPIRED_ERROR = "not valid after"  # swarmkit ca/certificates.go, `checkExpiry`
 
 
 def _plan_certificates(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:
-    """Have them last long, and replace this node's if it has expired; None if that is done."""
+    """Extend the certificates' validity, and replace an expired one; None if that is done."""
     if _EXPIRED_ERROR in swarm.error:
         return _replace_expired_certificate(spec, state, swarm)
     if state.was_renewal_started and swarm.state == "active":
@@ -595,16 +597,17 @@ def _plan_certificates(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
 
 
 def _has_default_certificate_life(spec: NodeSpec, swarm: SwarmInfo) -> bool:
-    """Whether nobody has set it. An adopted Swarm is its owner's, and keeps its settings."""
+    """Whether nobody has set the validity. An adopted Swarm keeps its owner's settings."""
     is_default = swarm.certificate_life_s == _DEFAULT_CERTIFICATE_LIFE_S
     is_ours = _is_made_by_cluster(spec, swarm)
     return is_default and is_ours and CERTIFICATE_LIFE_LABEL not in swarm.labels
 
 
 def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """A worker joins again. A manager has the CA's key, and signs its own certificate.
+    """Replace an expired certificate: a worker rejoins, and a manager signs a new one itself.
 
-    That is done outside the agent's sandbox, and tried once.
+    A manager has the CA's key. It renews the certificate outside the agent's sandbox, and makes
+    only one attempt.
     """
     if not spec.is_server:
         return change(LeaveSwarm("its certificate has expired"))
@@ -625,7 +628,7 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     )
 
 
-# -- other Swarms
+# -- Other Swarms
 
 
 def _is_made_by_cluster(spec: NodeSpec, swarm: SwarmInfo) -> bool:

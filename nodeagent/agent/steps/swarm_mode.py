@@ -1,8 +1,8 @@
 """Decides which kind of Swarm this node is in: the Engine's own (native), or a classic one.
 
-`swarm.mode` in the spec decides; `auto` means classic if the Engine supports it. Once a node has
-become one kind, it stays so: the choice is recorded in paths.SWARM_MODE. The whole cluster's choice
-is in Consul, and the step `swarm` compares the two.
+`swarm.mode` in the spec decides; `auto` means classic if the Engine supports it. A node keeps the
+kind that it first chose: the choice is recorded in paths.SWARM_MODE. The whole cluster's choice is
+in Consul, and the step `swarm` compares the two.
 
 A classic Swarm runs in containers, and each Engine keeps its networks in Consul (option
 `cluster-store`), which Docker removed in 23.0, and which some builds of 20.10 leave out.
@@ -33,22 +33,22 @@ SWARM_STATE = "swarm/docker-state.json"
 
 @frozen_dataclass
 class Mode:
-    """The kind of Swarm that this node is to be in."""
+    """The kind of Swarm that this node should be in."""
 
     kind: Kind
-    recorded: str = ""  # the kind that it became earlier; "" if it is new
+    recorded: str = ""  # the kind that it recorded earlier; "" if it is new
     classic_obstacle: str = ""  # why its Engine cannot be in a classic Swarm; "" if it can
 
     @property
     def is_classic(self) -> bool:
-        """Whether the Engine is to keep its networks in Consul, and can."""
+        """Whether the Engine should keep its networks in Consul, and is able to."""
         return self.kind == "classic" and not self.classic_obstacle
 
 
 def decide(spec: Spec, host: Host, info: EngineInfo | None = None) -> Mode:
-    """Choose by the spec, by what this node became earlier, and by what its Engine supports.
+    """Choose the kind of Swarm from the spec, the node's earlier choice, and the Engine's support.
 
-    `info` is the running Engine's: one that is in a native Swarm already stays there.
+    `info` comes from the running Engine. An Engine that is already in a native Swarm stays there.
     """
     record = host.files.read(paths.SWARM_MODE) or ""
     recorded = record.strip()

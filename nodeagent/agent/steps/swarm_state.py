@@ -62,11 +62,11 @@ class NativeState:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
     # Only while this server has a new Swarm to itself:
     new_ingress: mtu.ReplaceIngress | None = None
-    # Only where this Engine is no manager:
+    # Only if this Engine is not a manager:
     removal_status: Entry = ABSENT  # the servers' answer whether the Swarm has removed this Engine
     lost_managers: LostManagers | None = None  # after a restore
     restore_with_old_keys: RestoreRecord | None = None  # for which the Engine needs a restart
-    # Only where this server manages another Swarm than the recorded one:
+    # Only if this server manages a Swarm other than the recorded one:
     is_swarm_of_most_servers: bool = False  # a majority of the servers manage this one
     # Only for a manager that holds the join lock:
     former_entries: tuple[SwarmNode, ...] = ()  # its entries from before it joined again
@@ -74,7 +74,7 @@ class NativeState:
     # Only on a server:
     was_renewal_started: bool = False  # of an expired certificate
     is_renewing: bool = False
-    has_lost_managers: bool = False  # it has no leader, and most managers are no live servers
+    has_lost_managers: bool = False  # it has no leader, and most managers are not live servers
 
     def entry(self, key: str) -> Entry:
         """Return a key of Consul's KV; ABSENT if it is not there."""
@@ -244,7 +244,7 @@ def _machine_id(host: Host, node: str) -> str:
 def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
     """Whether a majority of the cluster's servers are managers of this Engine's Swarm.
 
-    Then the recorded Swarm has lost its quorum for good: an Engine is in one Swarm only.
+    Then the recorded Swarm has lost its quorum permanently: an Engine is in one Swarm only.
     """
     members = host.consul.members()
     nodes = host.engine.swarm_nodes()
@@ -255,7 +255,7 @@ def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
     return len(servers_in_swarm) >= majority(server_count)
 
 
-# -- Chooses a new Swarm's default address pool, which must not overlap this machine's networks.
+# -- The address pool
 
 # The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
 _FIRST_DEFAULT_NETWORKS = IPv4Network("10.0.0.0/16")

@@ -1,8 +1,8 @@
 """Records the names of Consul's voting servers, on each server, while there is a leader.
 
 A restarted server knows the others only by id and address until it hears from a leader. If they are
-permanently lost it never does, and `nodeagent recover` still has to name them. The step `quorum`
-updates this record.
+permanently lost, that never happens, and `nodeagent recover` still has to list their names. The
+step `quorum` updates this record.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def parse(text: str | None) -> dict[str, str]:
 def dump(recorded: Mapping[str, str], voters: Mapping[str, str]) -> str:
     """Return the text of a new record of these voters. Both arguments map ids to names.
 
-    Consul has no name for a voter that it has not seen since its start, which keeps its recorded
-    name.
+    Consul has no name for a voter that it has not seen since its start. Such a voter keeps its
+    recorded name.
     """
     names = {}
     for id_, name in voters.items():
