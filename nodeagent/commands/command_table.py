@@ -72,7 +72,9 @@ GROUPS = {
             takes_cluster=True,
             needs_node=True,
         ),
-        "uninstall": Command("uninstall", "take nodeagent off all machines of a cluster"),
+        "uninstall": Command(
+            "uninstall", "delete the Swarm, and remove nodeagent from all machines"
+        ),
     },
     "look at a cluster": {
         "status": Command(

@@ -10,9 +10,16 @@ from nodeagent.commands.cluster_argument import add_cluster_argument, open_clust
 from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
 
+WHAT_IS_DELETED = """
+This deletes the Swarm with all its services, secrets, configs and networks,
+and the backups on the nodes. It cannot be undone. Docker stays installed,
+with its images and volumes. A Swarm that you adopted keeps running, but
+nodes that were added after the adoption leave it."""
+
 
 def add_to(commands: Any) -> None:
-    parser = add_command(commands, "uninstall", run, example="nodeagent uninstall demo --yes")
+    parser = add_command(commands, "uninstall", run, example="nodeagent uninstall demo --plan")
+    parser.description = f"{parser.description}\n{WHAT_IS_DELETED}"
     add_cluster_argument(parser)
     about = "leave out a node that is down; can be repeated"
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)

@@ -311,3 +311,10 @@ def test_bash_completes_commands_options_and_directories(tmp_path: Path) -> None
         check=True,
     )
     assert done.stdout.splitlines() == list(expected.values())
+
+
+def test_the_help_of_uninstall_warns_of_the_loss_and_previews(parsers: dict[str, Parser]) -> None:
+    uninstall = parsers["uninstall"]
+    assert "Swarm" in PUBLIC_COMMANDS["uninstall"].about
+    assert "secrets" in f"{uninstall.description}"
+    assert uninstall.epilog == "example: nodeagent uninstall demo --plan"
