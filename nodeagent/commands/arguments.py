@@ -86,7 +86,13 @@ def require_node(command: str) -> None:
     """Raise UsageError if the command needs a node, and nodeagent is not installed here."""
     require_linux(command)
     entry = COMMANDS.get(command.split()[0])
-    if entry and entry.needs_node and _has_no_spec() and not paths.LAUNCHER.exists():
+    if entry and entry.needs_node:
+        require_installation(command)
+
+
+def require_installation(command: str) -> None:
+    """Raise UsageError if this machine has neither a spec nor an installed program."""
+    if _has_no_spec() and not paths.LAUNCHER.exists():
         raise UsageError(_not_a_node_message(command))
 
 
@@ -98,7 +104,9 @@ def require_linux(command: str) -> None:
 
 def _not_a_node_message(command: str) -> str:
     advice = f"run it on one, or see nodeagent {command} --help"
-    if _takes_cluster(command):
+    if command == "validate":
+        advice = "name a file or the cluster's directory, as in nodeagent validate CLUSTER"
+    elif _takes_cluster(command):
         advice = f"name the cluster's directory, as in nodeagent {command} CLUSTER"
     return f"this machine is not a node: {advice}"
 

@@ -43,7 +43,7 @@ FORMER_OPTIONS = (
 
 
 def add_to(commands: Any) -> None:
-    parser = add_command(commands, "changes", run, example="sudo nodeagent changes --since 3d")
+    parser = add_command(commands, "changes", run, example="nodeagent changes demo --since 3d")
     add_cluster_argument(parser, is_optional=True)
     add_node_option(parser, "this node's changes; default: the last of every node")
     parser.add_argument(

@@ -60,6 +60,7 @@ GROUPS = {
             "backup",
             "show the state of the backups, take one, or download one",
             takes_cluster=True,
+            needs_node=True,
         ),
         "restore": Command(
             "restore",

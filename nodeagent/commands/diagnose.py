@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import os
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,7 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import seconds
+from nodeagent.commands.arguments import require_installation, require_linux, seconds
 from nodeagent.commands.changes import add_like_option, read_digest
 from nodeagent.commands.cluster_argument import (
     add_node_option,
@@ -59,7 +60,7 @@ def add_to(commands: Any) -> None:
         commands,
         "diagnose",
         run,
-        example="sudo nodeagent diagnose",
+        example="nodeagent diagnose demo",
     )
     # Not a Path, which would drop the slash of `./NAME`.
     about = "a cluster's directory, to do this over SSH; left out, on this node"
@@ -154,6 +155,8 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
     if arguments.directory is not None:
         return _exit_code(arguments, _diagnose_over_ssh(arguments))
+    if not _may_run_without_installation(arguments):
+        require_installation("diagnose")
 
     # It changes no file, also on a new node whose program is not compiled yet.
     sys.dont_write_bytecode = True
@@ -169,6 +172,15 @@ def run(arguments: argparse.Namespace) -> int:
     data = _as_json(facts, verdict, took_s) if arguments.json else {}
     _print_report(arguments, verdict, service_verdict, data, took_s)
     return _exit_code(arguments, (service_verdict or verdict).outcome)
+
+
+def _may_run_without_installation(arguments: argparse.Namespace) -> bool:
+    """Whether the user means this machine, and has not just forgotten the cluster directory.
+
+    After a boot with cloud-init, the checks explain why the user-data installed nothing.
+    """
+    options = (arguments.facts, arguments.bundle, arguments.only, arguments.json, arguments.wait)
+    return any(options) or is_node() or os.path.exists(paths.CLOUD_INIT_ENABLED)
 
 
 def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
@@ -231,7 +243,6 @@ def _collect_and_judge(
     # Before the other imports, which take about as long as the container.
     container_probe = None if arguments.facts else ContainerProbe()
 
-    from nodeagent.commands.arguments import require_linux
     from nodeagent.diagnose import diagnose
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.steps import query_step_states

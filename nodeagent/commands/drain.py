@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: Any) -> None:
-    parser = add_command(commands, "drain", run, example="sudo nodeagent drain worker1")
+    parser = add_command(commands, "drain", run, example="nodeagent drain demo worker1")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
     about = "with CLUSTER or on a server, any node; default: this one"

@@ -11,12 +11,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import seconds
+from nodeagent.commands.arguments import require_installation, seconds
 from nodeagent.commands.cluster_argument import (
     add_cluster_argument,
     add_node_option,
@@ -24,6 +25,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
 )
 from nodeagent.commands.parser import add_command
+from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
@@ -40,7 +42,7 @@ def add_to(commands: Any) -> None:
         commands,
         "status",
         run,
-        example="nodeagent status --wait --timeout 120",
+        example="nodeagent status demo --wait --timeout 120",
     )
     add_cluster_argument(parser, is_optional=True)
     add_node_option(parser, "the status of this node; default: all nodes")
@@ -164,7 +166,12 @@ def _status_source(arguments: argparse.Namespace) -> _StatusSource:
         raise UsageError("--steps is for one node: nodeagent status CLUSTER --node NAME --steps")
     if arguments.directory is not None:
         return _remote_status_source(arguments)
-    return _cluster_status_source() if arguments.cluster else _node_status_source(arguments)
+    if arguments.cluster:
+        return _cluster_status_source()
+    # A script may poll a machine on which cloud-init has yet to install nodeagent.
+    if not (arguments.json or arguments.wait or arguments.watch or os.path.exists(paths.STATUS)):
+        require_installation("status")
+    return _node_status_source(arguments)
 
 
 def _node_states(node_status: Any) -> Sequence[str]:

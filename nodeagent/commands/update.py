@@ -26,7 +26,7 @@ def add_to(commands: Any) -> None:
         commands,
         "update",
         run,
-        example="sudo nodeagent update --now",
+        example="nodeagent update demo --now",
     )
     add_cluster_argument(parser, is_optional=True)
     parser.former_options = (FormerOption("--check", "--c", "--plan"),)

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from nodeagent.commands.arguments import require_installation
 from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
@@ -38,7 +39,7 @@ def add_to(commands: Any) -> None:
         commands,
         "validate",
         run_validate,
-        example="nodeagent validate node.yaml",
+        example="nodeagent validate demo",
     )
     parser.add_argument(
         "file",
@@ -86,6 +87,8 @@ def run_validate(arguments: argparse.Namespace) -> int:
     elif os.path.isdir(file) and str(file) != "-":
         _validate_directory(file, arguments)
     else:
+        if arguments.file is None:
+            require_installation("validate")
         _validate_file(file, arguments)
     return Exit.OK
 

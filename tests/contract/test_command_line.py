@@ -131,7 +131,10 @@ def test_the_probes_send_requests_without_the_heavy_libraries(tmp_path: Path) ->
     assert command("-c", script).stdout == "[]\n"
 
 
-@pytest.mark.parametrize("argv", [["--help"], ["status"], ["status", "--json"]], ids=" ".join)
+STATUS = ["status", "--wait", "--timeout", "0.01"]  # without --wait, it needs an installed node
+
+
+@pytest.mark.parametrize("argv", [["--help"], STATUS, ["status", "--json"]], ids=" ".join)
 def test_help_and_status_import_nothing_heavy(argv: list[str]) -> None:
     """It has to answer at once, on machines that have little."""
     script = (
@@ -147,7 +150,7 @@ OURS = "[name for name in sys.modules if name.startswith('nodeagent')]"
 
 def test_status_imports_a_quarter_of_the_program() -> None:
     """Its modules take most of the time that the shortest commands take."""
-    script = f"import sys; from nodeagent.cli import main; main(['status']); print({OURS})"
+    script = f"import sys; from nodeagent.cli import main; main({STATUS}); print({OURS})"
     own_modules = command("-c", script).stdout.splitlines()[-1]
     for name in ("spec", "machine.protocols", "machine.model", "agent.converge", "agent.steps"):
         assert f"'nodeagent.{name}'" not in own_modules
@@ -301,7 +304,7 @@ def test_a_reader_that_goes_away_is_no_error() -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("words", ["schema", "validate {spec}", "diagnose --list", "status"])
+@pytest.mark.parametrize("words", ["schema", "validate {spec}", "diagnose --list", "status --json"])
 @pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
 def test_output_that_goes_nowhere_is_one_message(words: str, is_closed: bool, spec: Path) -> None:
     with open("/dev/full", "w") as full:

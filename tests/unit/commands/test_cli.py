@@ -447,7 +447,10 @@ def test_status_of_an_agent_that_has_ended_never_exits_with_0(capfd: Out) -> Non
 
 
 @pytest.mark.usefixtures("run_directory")
-def test_status_says_that_the_agent_has_not_run_yet(capfd: Out) -> None:
+def test_status_says_that_the_agent_has_not_run_yet(
+    spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "SPEC", spec)
     assert main(["status"]) == Exit.WAITING
     assert capfd.readouterr().out.startswith("nodeagent has not run since this machine booted")
     assert main(["status", "--json"]) == Exit.WAITING
