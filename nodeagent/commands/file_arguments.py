@@ -15,6 +15,7 @@ from nodeagent.commands.messages import say
 from nodeagent.core import paths
 from nodeagent.core.errors import Problem, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
 from nodeagent.machine import input_file
 from nodeagent.spec import document, engine_options, spec, start_failures
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
@@ -31,6 +32,9 @@ SpecKind = TypeVar("SpecKind", bound=Cluster)
 
 # RFC 2606 and RFC 6761: names that are reserved for documentation.
 EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
+# What a registered domain looks like: example.com or example.co.uk, but not a subdomain of either.
+REGISTERED_DOMAIN = re.compile(r"[^.]+\.([a-z]{2,}|(com?|org|net|ac|gov|edu)\.[a-z]{2})")
+PRIVATE_SUFFIXES = (".consul", ".internal", ".local", ".lan", ".test", ".arpa")
 
 Lines = Mapping[str, int]  # the line of each key, by its path, such as `engine.options.bip`
 
@@ -71,6 +75,8 @@ def check_strictly(cluster: Cluster, file_name: str, lines: Lines | None = None)
     lines = lines or {}
     options = dict(cluster.engine.options or {})
     _warn_of_fixed_address(cluster, file_name, lines)
+    _warn_of_public_domain(cluster, file_name, lines)
+    _warn_of_repository_url(cluster, file_name, lines)
     _warn_of_options(options, file_name, lines)
     if cluster.diagnose.mute:
         _warn_of_unknown_checks(cluster.diagnose.mute, file_name)
@@ -110,6 +116,39 @@ def _warn_of_fixed_address(cluster: Cluster, file_name: str, lines: Lines) -> No
         message += f"{cluster.servers} servers"
         hint = "give the machines' network, such as 10.10.0.0/16, or an interface's name"
         log.warning("%s", Problem(file_name, lines.get("address"), "address", message, hint))
+
+
+def _warn_of_public_domain(cluster: Cluster, file_name: str, lines: Lines) -> None:
+    """Warn if this file gives Consul a domain that is probably the user's own website."""
+    domain = cluster.domain
+    is_public = REGISTERED_DOMAIN.fullmatch(domain) and not domain.endswith(PRIVATE_SUFFIXES)
+    if is_public and "domain" in lines:
+        message = (
+            f"this is Consul's DNS domain, not your website's: nodes and containers will send "
+            f"lookups of names in {domain} to Consul, and it cannot be changed later"
+        )
+        hint = "for a new cluster, remove the line, or write `domain: consul`"
+        log.warning("%s", Problem(file_name, lines["domain"], "domain", message, hint))
+
+
+def _warn_of_repository_url(cluster: Cluster, file_name: str, lines: Lines) -> None:
+    """Warn if this file has a bucket's URL as providers show it, instead of restic's form."""
+    path = "backups.volumes.repository"
+    if path not in lines:
+        return
+    address = redact(cluster.backups.volumes.repository or "")
+    scheme, _, rest = address.partition("://")
+    host, _, bucket = rest.partition("/")
+    if scheme in ("http", "https"):
+        message = "restic needs the type of storage before the URL"
+        corrected = f"s3:{address}" if bucket else f"s3:{scheme}://ENDPOINT/BUCKET"
+        hint = f"for S3, write `repository: {corrected}`; for a REST server, begin with rest:"
+    elif scheme == "s3" and not re.search("[.:]", host):
+        message = f"restic reads {host} as a host name, not as a bucket"
+        hint = f"write `repository: s3:https://ENDPOINT/{rest}`, with your provider's S3 endpoint"
+    else:
+        return
+    log.warning("%s", Problem(file_name, lines[path], path, message, hint))
 
 
 def _warn_of_unknown_checks(muted_checks: tuple[str, ...], file_name: str) -> None:

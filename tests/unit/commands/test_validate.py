@@ -129,3 +129,43 @@ def test_the_mistakes_in_all_files_of_a_directory_are_listed(capfd: Out) -> None
 def test_a_directory_without_these_files_is_not_valid(capfd: Out) -> None:
     assert main(["validate", "."]) == Exit.BAD_SPEC
     assert "without cluster.yaml or machines.txt" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("domain", "is_warned"),
+    [
+        ("example.com", True),
+        ("example.co.uk", True),
+        ("consul.example.com", False),
+        ("demo.internal", False),
+        ("cluster", False),
+    ],
+)
+def test_a_public_domain_is_valid_with_a_warning(domain: str, is_warned: bool, capfd: Out) -> None:
+    write({"cluster.yaml": f"{CLUSTER}domain: {domain}\n"})
+    assert main(["validate", "cluster.yaml"]) == Exit.OK
+    assert capfd.readouterr().err.startswith("cluster.yaml:4: domain: ") == is_warned
+
+
+@pytest.mark.parametrize(
+    ("address", "corrected"),
+    [
+        ("https://s3.example.com/bucket", "s3:https://s3.example.com/bucket"),
+        ("https://bucket.s3.example.com", "s3:https://ENDPOINT/BUCKET"),
+        ("https://me:hunter2@example.com/x", "s3:https://[redacted]@example.com/x"),
+        ("s3://bucket/demo", "s3:https://ENDPOINT/bucket/demo"),
+        ("s3://s3.example.com/bucket", None),
+        ("s3:https://s3.example.com/bucket", None),
+    ],
+)
+def test_a_providers_url_as_the_repository_is_valid_with_one_warning(
+    address: str, corrected: str | None, capfd: Out
+) -> None:
+    write({"cluster.yaml": f"backups:\n  volumes:\n    repository: {address}\n"})
+    write({"machines.txt": "server1 192.0.2.1", "nodes/server1.yaml": "labels: {disk: ssd}"})
+    assert main(["validate", "."]) == Exit.OK
+    warnings = [line for line in capfd.readouterr().err.splitlines() if "repository" in line]
+    assert len(warnings) == (1 if corrected else 0)
+    for warning in warnings:
+        assert warning.startswith("cluster.yaml:3: backups.volumes.repository: ")
+        assert f"`repository: {corrected}`" in warning
