@@ -50,7 +50,7 @@ def add_to(commands: Any) -> None:
     about = f"the last N entries of each node; default {DEFAULT_LINES}, or all with --since"
     parser.add_argument("--lines", type=_line_count, metavar="N", help=about)
     about = "show new lines as they come, until interrupted"
-    parser.add_argument("--follow", action="store_true", help=about)
+    parser.add_argument("-f", "--follow", action="store_true", help=about)
 
 
 def _line_count(text: str) -> int:

@@ -318,3 +318,12 @@ def test_the_help_of_uninstall_warns_of_the_loss_and_previews(parsers: dict[str,
     assert "Swarm" in PUBLIC_COMMANDS["uninstall"].about
     assert "secrets" in f"{uninstall.description}"
     assert uninstall.epilog == "example: nodeagent uninstall demo --plan"
+
+
+def test_logs_follows_with_the_short_option() -> None:
+    assert make_parser(["logs"]).parse_args(["logs", "demo", "-f"]).follow
+
+
+@pytest.mark.parametrize("words", ["logs demo web", "logs demo web -f"])
+def test_logs_of_a_service_points_to_docker(words: str, capsys: Out) -> None:
+    assert "docker service logs web)" in error_line(words, capsys)
