@@ -132,8 +132,10 @@ class Parser(argparse.ArgumentParser):
         raise argparse.ArgumentError(action, f"invalid choice: {value!r}{hint}")
 
     def unknown_command_message(self, word: str) -> str:
-        from nodeagent.commands.suggestions import did_you_mean
+        from nodeagent.commands.suggestions import DOCKER_COMMANDS, did_you_mean
 
+        if docker_command := DOCKER_COMMANDS.get(f"{self.prog} {word}"):
+            return f"there is no command {word!r} (use Docker for that: {docker_command})"
         return f"there is no command {word!r}{did_you_mean(word, self.command_names())}"
 
     def _unknown_words_message(self, words: Sequence[str]) -> str:

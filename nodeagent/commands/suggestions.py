@@ -55,6 +55,13 @@ COMMANDS_FOR_A_CLUSTER = {
     "user-data": "nodeagent push CLUSTER, which renews server.yaml and worker.yaml in it",
     "secrets": "nodeagent secrets rotate CLUSTER gossip",
 }
+#: Commands that people expect here, and the Docker command that does the job.
+DOCKER_COMMANDS = {
+    "nodeagent ps": "docker service ps SERVICE",
+    "nodeagent scale": "docker service scale SERVICE=N",
+    "nodeagent rollback": "docker service rollback SERVICE",
+    "nodeagent secrets set": "docker secret create NAME FILE",
+}
 
 MIN_SIMILARITY = 0.75  # that of a word of four letters, two of which are swapped
 NEGATION = re.compile(r"^(un|de|dis|no-?)|(?<=^with)out")

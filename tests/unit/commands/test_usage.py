@@ -327,3 +327,18 @@ def test_logs_follows_with_the_short_option() -> None:
 @pytest.mark.parametrize("words", ["logs demo web", "logs demo web -f"])
 def test_logs_of_a_service_points_to_docker(words: str, capsys: Out) -> None:
     assert "docker service logs web)" in error_line(words, capsys)
+
+
+@pytest.mark.parametrize(
+    ("words", "docker_command"),
+    [
+        ("ps demo", "docker service ps SERVICE"),
+        ("scale demo web=3", "docker service scale SERVICE=N"),
+        ("rollback", "docker service rollback SERVICE"),
+        ("secrets set password", "docker secret create NAME FILE"),
+    ],
+)
+def test_a_task_of_docker_points_to_its_command(
+    words: str, docker_command: str, capsys: Out
+) -> None:
+    assert docker_command in error_line(words, capsys)
