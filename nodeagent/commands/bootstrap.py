@@ -57,6 +57,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--destroyed", action="store_true", help=about)
     about = "do not ask on a terminal before a cluster that has never been ready starts over"
     parser.add_argument("--yes", action="store_true", help=about)
+    about = "the same as MACHINES"
+    parser.add_argument("--machines", type=Path, metavar="FILE", dest="machines_file", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -69,6 +71,10 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
 
+    if arguments.machines_file is not None:
+        if arguments.machines is not None:
+            raise UsageError("give the machines either as arguments or with --machines, not both")
+        arguments.machines = arguments.machines_file
     if Path(arguments.name).is_file():
         raise UsageError(
             f"{arguments.name} is a file, and the cluster's name comes first: nodeagent bootstrap "
