@@ -440,8 +440,18 @@ _PORT = r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/tcp|/udp)?"
 _PORT_SCHEMA = {"type": ["integer", "string"], "pattern": f"^(?:{_PORT})$", "minimum": 1}
 
 
+def as_port_list(value: Any) -> str:
+    """Return ports as a YAML list, even if their brackets are missing; "" for any other value."""
+    ports = value if isinstance(value, list) else re.split(r"[,\s]+", str(value).strip(", "))
+    if not all(re.fullmatch(_PORT, str(port)) for port in ports):
+        return ""
+    return f"[{', '.join(map(str, ports))}]"
+
+
 def _ports_hint(value: Any) -> str | None:
     """Validate a list of ports, or a single one."""
+    if isinstance(value, str) and not re.fullmatch(_PORT, value) and as_port_list(value):
+        return f"write {as_port_list(value)}"
     for port in value if isinstance(value, list) else [value]:
         if isinstance(port, bool) or not re.fullmatch(_PORT, str(port)):
             return f"{value_types.format_value(port)} is not a port"

@@ -13,7 +13,7 @@ import dataclasses
 import functools
 import re
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NewType, TypeVar
@@ -32,6 +32,7 @@ from nodeagent.spec.keys import (
     Restore,
     Swarm,
     Updates,
+    as_port_list,
     server_names,
     spec_key,
 )
@@ -311,7 +312,8 @@ class Reader:
             line = key_node.start_mark.line + 1
             first_line = self.lines.setdefault(key_path, line)
             if key not in fields:
-                hint = _hint_for_unknown(key, written_key, fields)
+                hint = _hint_for_misplaced(key, value_node, cls, path)
+                hint = hint or _hint_for_unknown(key, written_key, fields)
                 self.add_problem(key_path, "unknown key", hint, line)
             elif key in values:
                 hint = f"first on line {first_line}; keep one"
@@ -348,6 +350,8 @@ class Reader:
         hint = kind.error_hint(value)
         if hint is not None:
             hint = _typo_hint(value, kind) or hint
+            if path == "ports" and as_port_list(value):
+                hint = f"write `ports: {{public: {as_port_list(value)}}}`"
             message = f"found {value_types.format_value(value)}; allowed: {kind.expected}"
             self.add_problem(path, message, hint)
             return None
@@ -390,6 +394,34 @@ def _display_name(key: Any) -> str:
     if isinstance(key, str) and re.fullmatch(r"[\w.-]{1,60}", key):
         return key
     return value_types.format_value(key)
+
+
+def _hint_for_misplaced(name: str, node: yaml.Node, section: type, prefix: str) -> str:
+    """Return the correct line for a key of exactly one section further down; otherwise ""."""
+    matches = [path for path in _key_paths(section, prefix) if path.endswith(f".{name}")]
+    if len(matches) != 1:
+        return ""
+    *sections, _ = matches[0].split(".")
+    line = f"{name}: {_value_for_hint(matches[0], node)}"
+    for outer in reversed(sections):
+        line = f"{outer}: {{{line}}}"
+    return f"it belongs below {'.'.join(sections)}: write `{line}`"
+
+
+def _key_paths(section: type, prefix: str) -> Iterator[str]:
+    """Yield the path of each key in a section, and in the sections below it."""
+    for field in dataclasses.fields(section):
+        yield prefix + field.name
+        if isinstance(kind := field.metadata["kind"], type):
+            yield from _key_paths(kind, f"{prefix}{field.name}.")
+
+
+def _value_for_hint(path: str, node: yaml.Node) -> str:
+    """Return a key's value if it is ports or a plain word. Anything else may hold a password."""
+    if path == "ports.public":
+        return as_port_list(document.construct(node)) or "…"
+    is_word = isinstance(node, yaml.ScalarNode) and re.fullmatch(r"[\w./:%-]{1,100}", node.value)
+    return str(node.value) if is_word else "…"
 
 
 def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:

@@ -710,3 +710,22 @@ def test_the_committed_schema_is_current() -> None:
 def test_a_grace_period_is_parsed_as_seconds_or_as_never(text: str, after_s: int | None) -> None:
     node = spec.parse(GOOD + f"reaper: {{after: {text}}}\n", "node.yaml", Spec)
     assert node.reaper.after_s == after_s
+
+
+@pytest.mark.parametrize(
+    ("written", "corrected"),
+    [
+        ("ports:\n  public: 80, 443", "write [80, 443]"),
+        ("public: 80, 443", "write `ports: {public: [80, 443]}`"),
+        ("public: 443", "write `ports: {public: [443]}`"),
+        ("ports: [80, 53/udp]", "write `ports: {public: [80, 53/udp]}`"),
+        ("ports: 80, 443", "write `ports: {public: [80, 443]}`"),
+        ("backups: {repository: 's3:h/b'}", "write `backups: {volumes: {repository: s3:h/b}}`"),
+        ("send: curl -u me:hunter2", "write `backups: {send: …}`"),
+    ],
+)
+def test_a_common_mistake_shows_the_correct_line(written: str, corrected: str) -> None:
+    with pytest.raises(SpecError) as raised:
+        spec.parse(f"{GOOD}{written}\n", "node.yaml", spec.Spec)
+    [problem] = raised.value.problems
+    assert problem.hint.endswith(corrected)
