@@ -170,11 +170,7 @@ def _load_spec_or_cluster(file: Path) -> Cluster:
                 error.problems[0].file, None, "", "if it is a cluster file, add --cluster-file"
             )
             raise SpecError((*error.problems, note)) from None
-    try:
-        return _load_cluster_file(file)
-    except SpecError as error:
-        note = Problem(str(file), None, "", "was checked as a cluster file, since it has no role")
-        raise SpecError((*error.problems, note)) from None
+    return _load_cluster_file(file)
 
 
 def _load_cluster_file(file: Path) -> Cluster:

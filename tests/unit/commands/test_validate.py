@@ -67,7 +67,7 @@ def test_what_bootstrap_would_refuse_exits_with_2(arguments: str, cause: str, ca
     ("name", "text", "exit_code", "expected"),
     [
         ("mine.yaml", CLUSTER, 0, ["mine.yaml: valid as a cluster file"]),
-        ("mine.yaml", CLUSTER + "balanse: 1", 78, [":4: balanse", "checked as a cluster file"]),
+        ("mine.yaml", CLUSTER + "balanse: 1", 78, [":4: balanse"]),
         ("mine.yaml", CLUSTER + "role: boss", 78, [":4: role: found 'boss'"]),
         ("node.yaml", CLUSTER, 78, ["role: is missing"]),
         ("-", CLUSTER, 78, ["role: is missing", "add --cluster"]),
@@ -75,7 +75,7 @@ def test_what_bootstrap_would_refuse_exits_with_2(arguments: str, cause: str, ca
             "demo/cluster.yaml",
             PARTIAL + "updates: {reboot: never}",
             78,
-            [":3: updates: needs", "servers, address: bootstrap adds", "as a cluster file"],
+            [":3: updates: needs", "servers, address: bootstrap adds"],
         ),
     ],
     ids=["valid", "a-mistake", "a-wrong-role", "a-spec", "piped", "partial"],
