@@ -53,6 +53,23 @@ UDP_PORTS = (
 )
 
 
+@frozen_dataclass
+class ChangeUfw:
+    """Run one ufw command. If it fails, the node waits for others, and `diagnose` explains why."""
+
+    rule: str  # in ufw's syntax, such as `allow proto esp from 10.10.0.0/16`
+
+    def __str__(self) -> str:
+        return f"ufw {self.rule}"
+
+    def apply(self, host: Host) -> None:
+        arguments = self.rule.split()
+        try:
+            host.systemd.execute("ufw", *arguments)
+        except HostError as error:
+            log.warning("%s", error)
+
+
 def _port_with_offset(node: Spec, port: int) -> int:
     """Return a port with the spec's Consul offset, which `port_numbers` could not read yet."""
     if port not in (port_numbers.CONSUL_RPC_PORT, port_numbers.CONSUL_GOSSIP_PORT):
@@ -135,20 +152,3 @@ def changes_to_close(host: Host) -> list[Change]:
     """Return the changes that delete the rules which `changes_to_open` has added."""
     record = host.files.read(ADDED_RULES) or ""
     return [ChangeUfw(f"delete {rule}") for rule in record.splitlines()]
-
-
-@frozen_dataclass
-class ChangeUfw:
-    """Run one ufw command. If it fails, the node waits for others, and `diagnose` explains why."""
-
-    rule: str  # in ufw's syntax, such as `allow proto esp from 10.10.0.0/16`
-
-    def __str__(self) -> str:
-        return f"ufw {self.rule}"
-
-    def apply(self, host: Host) -> None:
-        arguments = self.rule.split()
-        try:
-            host.systemd.execute("ufw", *arguments)
-        except HostError as error:
-            log.warning("%s", error)

@@ -60,6 +60,111 @@ AGENT_PACKAGES = (
     *("certifi", "consul", "dns", "docker", "idna", "requests", "urllib3"),
 )
 
+LIBRARY = paths.PROGRAM / "lib"  # releases, each unpacked in a directory of its own
+
+
+@frozen_dataclass
+class ProgramLocation:
+    """The location of the running nodeagent, and the location that it runs from once installed."""
+
+    python: str  # the interpreter's path
+    source: Path  # the directory that contains the package `nodeagent`
+    target: Path  # likewise once it is installed; equal to `source` if it is not copied
+    is_self_contained: bool  # `source` contains all dependencies, as in a release
+    file: Path | None = None  # the release's file, if it runs from one
+
+    @property
+    def launcher(self) -> str:
+        """Return the script that starts the installed program."""
+        # -I: imports depend neither on the environment nor on the current directory.
+        # -S: a self-contained program also ignores this machine's site-packages.
+        flags = "-IS" if self.is_self_contained else "-I"
+        return (
+            f"#!{self.python} {flags}\n"
+            "import sys\n\n"
+            f"sys.path.insert(0, {str(self.target)!r})\n"
+            "from nodeagent.cli import main\n\n"
+            "sys.exit(main())\n"
+        )
+
+    @property
+    def required_directories(self) -> list[Path]:
+        """Return the directories without which the installed program would not start.
+
+        Directories that nobody would remove, such as /usr, are left out.
+        """
+        used = [Path(self.python).parent.parent]  # the virtual environment, if there is one
+        if not self.is_self_contained:
+            used.append(self.source)
+        needed: list[Path] = []
+        for directory in used:
+            permanent = (Path("/usr"), paths.PROGRAM, *needed)
+            is_permanent = any(directory.is_relative_to(other) for other in permanent)
+            if directory != Path("/") and not is_permanent:
+                needed.append(directory)
+        return needed
+
+
+@frozen_dataclass
+class MakePrivateDirectory:
+    """Create a directory that only root can access; an existing directory is left unchanged."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"create {self.path}, for root only"
+
+    def apply(self, host: Host) -> None:
+        host.files.make_private_directory(self.path)
+
+
+@frozen_dataclass
+class StartAgent:
+    """Start the agent, or restart it so that it runs the new program.
+
+    This does not wait for the start: at a first boot cloud-init runs this command, and systemd can
+    hold back the agent's start until cloud-init has ended.
+    """
+
+    def __str__(self) -> str:
+        return f"start {paths.AGENT_UNIT}, or restart it if it runs"
+
+    def apply(self, host: Host) -> None:
+        host.systemd.restart_no_block(paths.AGENT_UNIT)
+
+
+@frozen_dataclass
+class CopyProgram:
+    """Copy a release to its installed location, and make it readable by all users."""
+
+    source: Path
+    target: Path
+
+    def __str__(self) -> str:
+        return f"copy the program to {self.target}"
+
+    def apply(self, host: Host) -> None:
+        host.files.copy_tree(self.source, self.target, for_all=True)
+
+
+@frozen_dataclass
+class KeepRelease:
+    """Store a copy of the release file in the directory that servers serve to new machines."""
+
+    file: Path
+    sha256: str
+
+    def __str__(self) -> str:
+        return f"keep {self.file.name}, for new machines that ask for it"
+
+    def apply(self, host: Host) -> None:
+        location = str(self.file)
+        kept_file = paths.release(self.sha256)
+        host.web.fetch(location, kept_file, self.sha256, lambda: None)
+
+
+# -- Installation
+
 
 def install(
     host: Host,
@@ -321,79 +426,7 @@ def _replace_keeping_original(host: Host, path: Path, new: Secret | None) -> lis
     return [keep_old, write_new]
 
 
-@frozen_dataclass
-class MakePrivateDirectory:
-    """Create a directory that only root can access; an existing directory is left unchanged."""
-
-    path: Path
-
-    def __str__(self) -> str:
-        return f"create {self.path}, for root only"
-
-    def apply(self, host: Host) -> None:
-        host.files.make_private_directory(self.path)
-
-
-@frozen_dataclass
-class StartAgent:
-    """Start the agent, or restart it so that it runs the new program.
-
-    This does not wait for the start: at a first boot cloud-init runs this command, and systemd can
-    hold back the agent's start until cloud-init has ended.
-    """
-
-    def __str__(self) -> str:
-        return f"start {paths.AGENT_UNIT}, or restart it if it runs"
-
-    def apply(self, host: Host) -> None:
-        host.systemd.restart_no_block(paths.AGENT_UNIT)
-
-
 # -- The program's files
-
-LIBRARY = paths.PROGRAM / "lib"  # releases, each unpacked in a directory of its own
-
-
-@frozen_dataclass
-class ProgramLocation:
-    """The location of the running nodeagent, and the location that it runs from once installed."""
-
-    python: str  # the interpreter's path
-    source: Path  # the directory that contains the package `nodeagent`
-    target: Path  # likewise once it is installed; equal to `source` if it is not copied
-    is_self_contained: bool  # `source` contains all dependencies, as in a release
-    file: Path | None = None  # the release's file, if it runs from one
-
-    @property
-    def launcher(self) -> str:
-        """Return the script that starts the installed program."""
-        # -I: imports depend neither on the environment nor on the current directory.
-        # -S: a self-contained program also ignores this machine's site-packages.
-        flags = "-IS" if self.is_self_contained else "-I"
-        return (
-            f"#!{self.python} {flags}\n"
-            "import sys\n\n"
-            f"sys.path.insert(0, {str(self.target)!r})\n"
-            "from nodeagent.cli import main\n\n"
-            "sys.exit(main())\n"
-        )
-
-    @property
-    def required_directories(self) -> list[Path]:
-        """Return the directories without which the installed program would not start.
-
-        Directories that nobody would remove, such as /usr, are left out.
-        """
-        used = [Path(self.python).parent.parent]  # the virtual environment, if there is one
-        if not self.is_self_contained:
-            used.append(self.source)
-        needed: list[Path] = []
-        for directory in used:
-            permanent = (Path("/usr"), paths.PROGRAM, *needed)
-            is_permanent = any(directory.is_relative_to(other) for other in permanent)
-            if directory != Path("/") and not is_permanent:
-                needed.append(directory)
-        return needed
 
 
 def running_program() -> ProgramLocation:
@@ -462,33 +495,3 @@ def _keep_release(file: Path, host: Host) -> list[Change]:
     if host.files.read(paths.RELEASE_DIGEST) != digest_line:
         changes.append(WriteFile(paths.RELEASE_DIGEST, digest_line, 0o644))
     return changes
-
-
-@frozen_dataclass
-class CopyProgram:
-    """Copy a release to its installed location, and make it readable by all users."""
-
-    source: Path
-    target: Path
-
-    def __str__(self) -> str:
-        return f"copy the program to {self.target}"
-
-    def apply(self, host: Host) -> None:
-        host.files.copy_tree(self.source, self.target, for_all=True)
-
-
-@frozen_dataclass
-class KeepRelease:
-    """Store a copy of the release file in the directory that servers serve to new machines."""
-
-    file: Path
-    sha256: str
-
-    def __str__(self) -> str:
-        return f"keep {self.file.name}, for new machines that ask for it"
-
-    def apply(self, host: Host) -> None:
-        location = str(self.file)
-        kept_file = paths.release(self.sha256)
-        host.web.fetch(location, kept_file, self.sha256, lambda: None)

@@ -46,6 +46,20 @@ log = logging.getLogger(__name__)
 WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
 RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
 
+IDLE_INTERVAL_S = 30.0  # between full rounds when nothing is pending
+
+# While the node waits for something, the interval between rounds is a twentieth of the time that it
+# has waited. So the end of the wait is noticed at most 5 % late, and a wait of hours costs little.
+BACKOFF_FACTOR = 0.05
+MIN_RETRY_S = 0.05
+MAX_RETRY_S = 5.0
+# The interval is at least three times as long as a round, because whatever the node is waiting for
+# may need the same CPU.
+IDLE_FACTOR = 3
+
+STUCK_S = 120.0  # `diagnose` runs after this long without progress, then at this interval
+TIMEOUT_S = 30  # below the watchdog's 60 s
+
 
 #: Called after each round, with the last valid spec. A HostError is logged and otherwise ignored.
 AfterRound = Callable[[NodeSpec, Cycle], None]
@@ -369,17 +383,6 @@ def local_loop(
 
 # -- Intervals between rounds
 
-IDLE_INTERVAL_S = 30.0  # between full rounds when nothing is pending
-
-# While the node waits for something, the interval between rounds is a twentieth of the time that it
-# has waited. So the end of the wait is noticed at most 5 % late, and a wait of hours costs little.
-BACKOFF_FACTOR = 0.05
-MIN_RETRY_S = 0.05
-MAX_RETRY_S = 5.0
-# The interval is at least three times as long as a round, because whatever the node is waiting for
-# may need the same CPU.
-IDLE_FACTOR = 3
-
 
 def _is_cacheable(result: StepResult) -> bool:
     return result.state == "done" and not result.is_pending
@@ -404,9 +407,6 @@ def _retry_interval_s(waited_s: float, round_s: float) -> float:
 
 
 # -- Diagnosis of a stuck node
-
-STUCK_S = 120.0  # `diagnose` runs after this long without progress, then at this interval
-TIMEOUT_S = 30  # below the watchdog's 60 s
 
 
 def find_cause_when_stuck() -> str:

@@ -45,6 +45,47 @@ from nodeagent.spec.spec import NodeSpec, Spec
 # The longest delay before the background threads start. It leaves the CPU to a booting node.
 HEAD_START_S = 5.0
 
+READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
+MIN_INTERVAL_S = 300.0
+MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of CPU time
+#: Files in which the agent can see a change itself. Containers that start or stop change the
+#: mounts.
+WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
+RECORD_BASELINE = StartTransientUnit(
+    paths.BASELINE_UNIT,
+    "record a snapshot of this node's configuration",
+    (str(paths.LAUNCHER), "record-baseline"),
+    ("RuntimeMaxSec=120", "LogLevelMax=notice", "Nice=10"),
+)
+
+
+class BaselineTimer:
+    """Starts a snapshot every hour while the node is ready, or sooner if a watched file changes.
+
+    The job records this node's baseline (diagnose/baseline/). It is a separate process because the
+    agent's sandbox cannot read the firewall, and to keep the agent's memory use low.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, RECORD_BASELINE, MIN_INTERVAL_S)
+        self._ready_since: float | None = None  # by the monotonic clock
+        self._files_hash = 0  # at the last start
+
+    def after_round(self, _spec: NodeSpec, cycle: Cycle) -> None:
+        now = self._host.clock.monotonic()
+        if not cycle.is_ready:
+            self._ready_since = None
+            return
+        if self._ready_since is None:
+            self._ready_since = now
+        if now - self._ready_since < READY_S or not self._job.may_start:
+            return
+        files_hash = hash(tuple(map(self._host.files.read, WATCHED_FILES)))
+        is_due = files_hash != self._files_hash or self._job.since_start_s >= MAX_INTERVAL_S
+        if is_due and self._job.start():
+            self._files_hash = files_hash
+
 
 def run(loop: Loop, node_spec: Spec) -> None:
     """Run the agent until the process ends; raises HostError if another agent is running."""
@@ -150,47 +191,3 @@ def _start_when_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
 
     threading.Thread(target=wait_and_begin, daemon=True).start()
     return check_cycle
-
-
-# -- Baseline snapshots
-
-READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
-MIN_INTERVAL_S = 300.0
-MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of CPU time
-#: Files in which the agent can see a change itself. Containers that start or stop change the
-#: mounts.
-WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
-RECORD_BASELINE = StartTransientUnit(
-    paths.BASELINE_UNIT,
-    "record a snapshot of this node's configuration",
-    (str(paths.LAUNCHER), "record-baseline"),
-    ("RuntimeMaxSec=120", "LogLevelMax=notice", "Nice=10"),
-)
-
-
-class BaselineTimer:
-    """Starts a snapshot every hour while the node is ready, or sooner if a watched file changes.
-
-    The job records this node's baseline (diagnose/baseline/). It is a separate process because the
-    agent's sandbox cannot read the firewall, and to keep the agent's memory use low.
-    """
-
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self._job = BackgroundJob(host, RECORD_BASELINE, MIN_INTERVAL_S)
-        self._ready_since: float | None = None  # by the monotonic clock
-        self._files_hash = 0  # at the last start
-
-    def after_round(self, _spec: NodeSpec, cycle: Cycle) -> None:
-        now = self._host.clock.monotonic()
-        if not cycle.is_ready:
-            self._ready_since = None
-            return
-        if self._ready_since is None:
-            self._ready_since = now
-        if now - self._ready_since < READY_S or not self._job.may_start:
-            return
-        files_hash = hash(tuple(map(self._host.files.read, WATCHED_FILES)))
-        is_due = files_hash != self._files_hash or self._job.since_start_s >= MAX_INTERVAL_S
-        if is_due and self._job.start():
-            self._files_hash = files_hash

@@ -29,13 +29,19 @@ if TYPE_CHECKING:
     from nodeagent.agent.converge.cycle import StepResult
     from nodeagent.machine.protocols import Clock, Files
 
-
-# -- The status file
-
 log = logging.getLogger(__name__)
+
+REPEAT_S = 15.0  # an unchanged report is repeated after this; half the loop's longest sleep
+NODE_STATES = ("ready", "waiting", "blocked", "paused")
+CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}
 
 # Receives the body, and the seconds since the agent began.
 Listener = Callable[[Status, float], None]
+Labels = Mapping[str, str]
+Sample = tuple[Labels, float]
+
+
+# -- The status file
 
 
 @dataclass
@@ -185,8 +191,6 @@ def _node_state_name(cycle: Cycle) -> str:
 
 # -- Health reports
 
-REPEAT_S = 15.0  # an unchanged report is repeated after this; half the loop's longest sleep
-
 
 @dataclass
 class _LastReport:
@@ -291,12 +295,6 @@ def catalogue_status_line(cycle: Cycle) -> str:
 
 
 # -- Prometheus metrics
-
-NODE_STATES = ("ready", "waiting", "blocked", "paused")
-CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}
-
-Labels = Mapping[str, str]
-Sample = tuple[Labels, float]
 
 
 def _publish_metrics(host: Host, about: Labels, status: Status) -> None:

@@ -23,6 +23,97 @@ from nodeagent.machine.protocols import Clock, Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
+# A new worker has to be admitted, and to get through the firewall for the cluster's own ports.
+STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
+# A node publishes its timeline once it is ready, and nothing else announces that it has joined or
+# has rebooted. These steps of a server depend on which nodes there are.
+STEPS_FOR_READY_NODE = frozenset(
+    {"quorum", "ports", "access", "swarm", "members", "labels", "locations", "drain", "updates"}
+)
+# A new peer has to get through the firewall, and without a tunnel its rule has to go.
+STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
+# A disposable node is removed sooner after a drain for its shutdown, and an update waits for a
+# drain.
+STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
+STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
+
+BURST_S = 20.0
+IDLE_FACTOR = 3
+
+
+@frozen_dataclass
+class Readers:
+    """The parts of the agent that depend on some keys."""
+
+    steps: frozenset[str] = frozenset()  # by name
+    has_publisher: bool = False  # the thread of agent/features/service_failures/thread.py
+
+
+class Wakeups:
+    """Collects the wake-up requests of other threads until the loop takes them. Thread-safe."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._steps: set[str] = set()
+        self._needs_all_steps = False
+
+    def wake(self) -> None:
+        """Request a full round."""
+        with self._lock:
+            self._needs_all_steps = True
+            self._clock.wake()
+
+    def wake_steps(self, names: Iterable[str]) -> None:
+        """Request a round in which at least these steps run."""
+        with self._lock:
+            self._steps.update(names)
+            self._clock.wake()
+
+    def take_steps(self) -> frozenset[str] | None:
+        """Return the steps that were requested since the last call; None stands for all."""
+        with self._lock:
+            steps = None if self._needs_all_steps else frozenset(self._steps)
+            self._steps.clear()
+            self._needs_all_steps = False
+        return steps or None
+
+
+@dataclass
+class RateLimit:
+    """A budget for the time of rounds that events cause. Times are by the monotonic clock.
+
+    This works like a token bucket. Most changes to the cluster's keys in Consul wake all servers,
+    and root on a worker can change that worker's keys endlessly. So events are handled at once only
+    for a limited time: after BURST_S of rounds, the agent idles IDLE_FACTOR times as long as they
+    take. The machine has other work to do, and an operator's command needs a gap between two
+    rounds.
+    """
+
+    _budget_s: float = BURST_S  # how long rounds may still run without a delay between them
+    _updated_at: float = 0.0
+
+    def record_round(self, began: float, ended: float) -> None:
+        """Charge a round to the budget.
+
+        The debt is never more than the last round, so that a node that leaves after many rounds
+        does not have to wait long.
+        """
+        self._refill(began)
+        self._budget_s = max(self._budget_s, 0.0) - (ended - began)
+        self._updated_at = ended
+
+    def delay_s(self, now: float) -> float:
+        """Return how long an event has to wait now."""
+        self._refill(now)
+        return max(0.0, -self._budget_s) * IDLE_FACTOR
+
+    def _refill(self, now: float) -> None:
+        refill_s = (now - self._updated_at) / IDLE_FACTOR
+        self._budget_s = min(self._budget_s + refill_s, BURST_S)
+        self._updated_at = now
+
+
 # -- Event watchers
 
 
@@ -117,28 +208,6 @@ def has_lost_leader(host: Host, cycle: Cycle) -> bool:
 
 # -- Keys and their readers
 
-# A new worker has to be admitted, and to get through the firewall for the cluster's own ports.
-STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
-# A node publishes its timeline once it is ready, and nothing else announces that it has joined or
-# has rebooted. These steps of a server depend on which nodes there are.
-STEPS_FOR_READY_NODE = frozenset(
-    {"quorum", "ports", "access", "swarm", "members", "labels", "locations", "drain", "updates"}
-)
-# A new peer has to get through the firewall, and without a tunnel its rule has to go.
-STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
-# A disposable node is removed sooner after a drain for its shutdown, and an update waits for a
-# drain.
-STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
-STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
-
-
-@frozen_dataclass
-class Readers:
-    """The parts of the agent that depend on some keys."""
-
-    steps: frozenset[str] = frozenset()  # by name
-    has_publisher: bool = False  # the thread of agent/features/service_failures/thread.py
-
 
 def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
     """Return the steps and threads that depend on these keys; None if anything might.
@@ -181,74 +250,3 @@ def _diagnose_keys(keys: KvKeys, node: str) -> tuple[str, ...]:
     peer_digests = (keys.peer_digest("server"), keys.peer_digest("worker"))
     own_keys = (keys.changes(node), keys.offered_digest(node), keys.diagnosis(node))
     return (*own_keys, *peer_digests, keys.drained_nodes)
-
-
-class Wakeups:
-    """Collects the wake-up requests of other threads until the loop takes them. Thread-safe."""
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._lock = threading.Lock()
-        self._steps: set[str] = set()
-        self._needs_all_steps = False
-
-    def wake(self) -> None:
-        """Request a full round."""
-        with self._lock:
-            self._needs_all_steps = True
-            self._clock.wake()
-
-    def wake_steps(self, names: Iterable[str]) -> None:
-        """Request a round in which at least these steps run."""
-        with self._lock:
-            self._steps.update(names)
-            self._clock.wake()
-
-    def take_steps(self) -> frozenset[str] | None:
-        """Return the steps that were requested since the last call; None stands for all."""
-        with self._lock:
-            steps = None if self._needs_all_steps else frozenset(self._steps)
-            self._steps.clear()
-            self._needs_all_steps = False
-        return steps or None
-
-
-# -- Rate limit
-
-BURST_S = 20.0
-IDLE_FACTOR = 3
-
-
-@dataclass
-class RateLimit:
-    """A budget for the time of rounds that events cause. Times are by the monotonic clock.
-
-    This works like a token bucket. Most changes to the cluster's keys in Consul wake all servers,
-    and root on a worker can change that worker's keys endlessly. So events are handled at once only
-    for a limited time: after BURST_S of rounds, the agent idles IDLE_FACTOR times as long as they
-    take. The machine has other work to do, and an operator's command needs a gap between two
-    rounds.
-    """
-
-    _budget_s: float = BURST_S  # how long rounds may still run without a delay between them
-    _updated_at: float = 0.0
-
-    def record_round(self, began: float, ended: float) -> None:
-        """Charge a round to the budget.
-
-        The debt is never more than the last round, so that a node that leaves after many rounds
-        does not have to wait long.
-        """
-        self._refill(began)
-        self._budget_s = max(self._budget_s, 0.0) - (ended - began)
-        self._updated_at = ended
-
-    def delay_s(self, now: float) -> float:
-        """Return how long an event has to wait now."""
-        self._refill(now)
-        return max(0.0, -self._budget_s) * IDLE_FACTOR
-
-    def _refill(self, now: float) -> None:
-        refill_s = (now - self._updated_at) / IDLE_FACTOR
-        self._budget_s = min(self._budget_s + refill_s, BURST_S)
-        self._updated_at = now

@@ -107,6 +107,37 @@ class MembershipState:
         return f"{self.address}:{port_numbers.CLASSIC_MANAGER_PORT}"
 
 
+@frozen_dataclass
+class ManagerMismatch:
+    """Something that this node's manager and Consul do not agree on."""
+
+    description: str  # also stored in the marker file, which other releases read
+    grace_s: float  # how long it has to persist before the remedy is applied
+    remedy: Change
+
+
+@frozen_dataclass
+class IntroduceEngine:
+    """Make this node's Engine and other Engines of a classic Swarm known to each other.
+
+    Engines that do not answer are skipped: an Engine that starts later is introduced by its own
+    node.
+    """
+
+    address: str
+    others: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"introduce this Engine to {', '.join(self.others)}"
+
+    def apply(self, host: Host) -> None:
+        feed = watchdog_feeder(host)
+        for other in self.others:
+            feed()  # each attempt may run until its timeout
+            with contextlib.suppress(HostError):
+                host.manager.merge_gossip(self.address, other)
+
+
 def observe_image(spec: NodeSpec, host: Host) -> MembershipState:
     """Observe what `ensure_containers` needs on a machine that is in no cluster yet."""
     unit = host.systemd.unit(paths.SYSTEM_ENGINE_UNIT)
@@ -339,15 +370,6 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
 # -- Manager mismatches
 
 
-@frozen_dataclass
-class ManagerMismatch:
-    """Something that this node's manager and Consul do not agree on."""
-
-    description: str  # also stored in the marker file, which other releases read
-    grace_s: float  # how long it has to persist before the remedy is applied
-    remedy: Change
-
-
 def _find_mismatch(state: MembershipState) -> ManagerMismatch | None:
     """Compare what this node's manager reports with Consul; None if they agree."""
     session = ""  # of the primary's lock
@@ -439,25 +461,3 @@ def _await_healthy_engine(state: MembershipState, manager: ManagerInfo) -> Plan:
         f"{manager.role} of classic Swarm (primary {manager.primary}), {healthy} of "
         f"{len(statuses)} Engines healthy"
     )
-
-
-@frozen_dataclass
-class IntroduceEngine:
-    """Make this node's Engine and other Engines of a classic Swarm known to each other.
-
-    Engines that do not answer are skipped: an Engine that starts later is introduced by its own
-    node.
-    """
-
-    address: str
-    others: tuple[str, ...]
-
-    def __str__(self) -> str:
-        return f"introduce this Engine to {', '.join(self.others)}"
-
-    def apply(self, host: Host) -> None:
-        feed = watchdog_feeder(host)
-        for other in self.others:
-            feed()  # each attempt may run until its timeout
-            with contextlib.suppress(HostError):
-                host.manager.merge_gossip(self.address, other)

@@ -113,6 +113,24 @@ _UNITS_LOADED = "units\n"
 
 
 @frozen_dataclass
+class SignedCertificate:
+    """A certificate whose private key is present, with a list of CAs that includes its issuer."""
+
+    certificate: Certificate
+    authorities: tuple[Certificate, ...]
+
+
+@frozen_dataclass
+class PortIdentity:
+    """What the certificate of this node's port must contain, and the time to check it against."""
+
+    hostname: str
+    addresses: tuple[str, ...]  # the first is the node's cluster address
+    authorities: tuple[str, ...]  # the names of the CAs that Engines accept; the first one signs
+    now: float  # in s since 1970
+
+
+@frozen_dataclass
 class ClassicPortState:
     """The part of the state that is observed only in a classic Swarm."""
 
@@ -427,24 +445,6 @@ def undo(_spec: NodeSpec, state: EnginePortState) -> Plan:
 
 
 # -- The port's certificate
-
-
-@frozen_dataclass
-class SignedCertificate:
-    """A certificate whose private key is present, with a list of CAs that includes its issuer."""
-
-    certificate: Certificate
-    authorities: tuple[Certificate, ...]
-
-
-@frozen_dataclass
-class PortIdentity:
-    """What the certificate of this node's port must contain, and the time to check it against."""
-
-    hostname: str
-    addresses: tuple[str, ...]  # the first is the node's cluster address
-    authorities: tuple[str, ...]  # the names of the CAs that Engines accept; the first one signs
-    now: float  # in s since 1970
 
 
 def port_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> PortIdentity:

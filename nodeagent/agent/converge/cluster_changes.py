@@ -28,9 +28,16 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
-# -- Consul
+log = logging.getLogger(__name__)
 
 MAX_BYTES = 400_000  # of keys in one transaction: Consul accepts a body of 512 KiB
+CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents created it
+# Marks a Swarm whose certificate validity nodeagent has set once. Any later value is the owner's
+# choice.
+CERTIFICATE_LIFE_LABEL = "nodeagent.cert-expiry"
+
+
+# -- Consul
 
 
 @frozen_dataclass
@@ -299,8 +306,6 @@ class LeaveConsul:
 
 # -- Swarm membership
 
-CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents created it
-
 
 @frozen_dataclass
 class InitSwarm:
@@ -318,11 +323,6 @@ class InitSwarm:
         renew_lock_session(self.session, host)
         labels = {CLUSTER_LABEL: self.cluster}
         host.engine.swarm_init(self.address, labels, self.pool)
-
-
-# Marks a Swarm whose certificate validity nodeagent has set once. Any later value is the owner's
-# choice.
-CERTIFICATE_LIFE_LABEL = "nodeagent.cert-expiry"
 
 
 @frozen_dataclass
@@ -461,8 +461,6 @@ class LeaveSwarm:
 
 
 # -- Versioned updates
-
-log = logging.getLogger(__name__)
 
 
 @frozen_dataclass

@@ -189,6 +189,15 @@ class Cycle:
         return next((each.state for each in self.results if each.name == step.name), "held")
 
 
+@frozen_dataclass
+class Preview:
+    """What one step would do now."""
+
+    name: str
+    plan: Plan | None  # None: the step failed, or a step that it requires is not done
+    error: str = ""  # why it failed
+
+
 ProgressCallback = Callable[[StepResult], None]  # called with each new result of a step
 Apply = Callable[[Change, Host], None]  # makes a change: `apply_change`, or a test's substitute
 
@@ -381,15 +390,6 @@ def undo_steps(
         results.append(result)
         progress(result)
     return Cycle(tuple(results))
-
-
-@frozen_dataclass
-class Preview:
-    """What one step would do now."""
-
-    name: str
-    plan: Plan | None  # None: the step failed, or a step that it requires is not done
-    error: str = ""  # why it failed
 
 
 def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Preview]:

@@ -56,13 +56,22 @@ from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 ADMISSION_POLL_S = 0.1  # a server takes at least as long to unseal a request and create the token
 
+# How long a request is left to the leader, whose agent may be stopped or paused.
+LEADER_GRACE_S = 2.0
+# Added for each further request: servers that help would repeat the leader's work and slow it down.
+LEADER_GRACE_PER_REQUEST_S = 0.5
+MAX_LEADER_GRACE_S = 10.0
 
-def find_live_member(members: Iterable[Member], name: str) -> Member | None:
-    """Return the member of this name that is alive, if there is one."""
-    for member in members:
-        if member.name == name and member.alive:
-            return member
-    return None
+
+@frozen_dataclass
+class ReceivedTokenRequest:
+    """A worker's request for a token that is not granted yet, as a server finds it in Consul."""
+
+    node: str  # a live member; somebody else may have written the request in its name
+    key: str
+    index: int  # of the KV entry, for the check-and-set that answers it
+    content: TokenRequest
+    unsealed_secret: Secret | None = None  # None if it was sealed for another cluster
 
 
 @frozen_dataclass
@@ -360,23 +369,6 @@ def _decide_admission(
 
 # -- Finding token requests
 
-# How long a request is left to the leader, whose agent may be stopped or paused.
-LEADER_GRACE_S = 2.0
-# Added for each further request: servers that help would repeat the leader's work and slow it down.
-LEADER_GRACE_PER_REQUEST_S = 0.5
-MAX_LEADER_GRACE_S = 10.0
-
-
-@frozen_dataclass
-class ReceivedTokenRequest:
-    """A worker's request for a token that is not granted yet, as a server finds it in Consul."""
-
-    node: str  # a live member; somebody else may have written the request in its name
-    key: str
-    index: int  # of the KV entry, for the check-and-set that answers it
-    content: TokenRequest
-    unsealed_secret: Secret | None = None  # None if it was sealed for another cluster
-
 
 def _observe_requests(
     spec: NodeSpec,
@@ -448,6 +440,14 @@ def _requests_of_live_members(
         content = TokenRequest.parse(entry.value)
         if content is not None and content.answer != ADMITTED:
             yield ReceivedTokenRequest(node, key, entry.index, content)
+
+
+def find_live_member(members: Iterable[Member], name: str) -> Member | None:
+    """Return the member of this name that is alive, if there is one."""
+    for member in members:
+        if member.name == name and member.alive:
+            return member
+    return None
 
 
 STEP = Step("access", requires=("quorum",), observe=observe, diff=diff)

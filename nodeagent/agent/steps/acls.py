@@ -43,7 +43,23 @@ from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# -- Cluster-wide ACLs
+NAME_PREFIX = "nodeagent"  # starts the names of our policies and the descriptions of our tokens
+# Starts the descriptions of Engines' tokens, which are exempt from token rotation.
+ENGINE_TOKEN_PREFIX = f"{NAME_PREFIX} engine"
+
+MANAGEMENT_POLICY = "global-management"  # Consul's own policy, which allows everything
+# With fewer rights Consul's DNS answers that there is no such name.
+PUBLIC_READ_RULES = (
+    ("node_prefix", "", "read"),
+    ("service_prefix", "", "read"),
+)
+
+ANONYMOUS_ACCESSOR = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
+# Consul's own descriptions of the token that it makes from `acl.tokens.master`, 1.8 and later.
+MASTER_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
+_ACCESSOR_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # arbitrary
+
+Tokens = Mapping[str, Token]  # Consul's, by accessor
 
 
 @frozen_dataclass
@@ -55,6 +71,14 @@ class AclState:
     shared_tokens: tuple[Token, ...]  # they derive from the secrets, and have to exist
     stale_tokens: tuple[Token, ...]  # they have to be deleted
     secrets_index: int = 0  # of the servers' secrets in Consul, which made them stale
+
+
+@frozen_dataclass
+class _PublishedSecrets:
+    serial: int
+
+
+# -- Cluster-wide ACLs
 
 
 def observe_acls(spec: NodeSpec, host: Host) -> AclState:
@@ -77,11 +101,6 @@ def observe_acls(spec: NodeSpec, host: Host) -> AclState:
         stale_tokens=tuple(stale_tokens(spec, own_secrets, host.pki, tokens)),
         secrets_index=published.index,
     )
-
-
-@frozen_dataclass
-class _PublishedSecrets:
-    serial: int
 
 
 def published_serial(entry: Entry) -> int:
@@ -116,14 +135,6 @@ def cluster_acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
 
 
 # -- Policies
-
-MANAGEMENT_POLICY = "global-management"  # Consul's own policy, which allows everything
-# With fewer rights Consul's DNS answers that there is no such name.
-PUBLIC_READ_RULES = (
-    ("node_prefix", "", "read"),
-    ("service_prefix", "", "read"),
-)
-NAME_PREFIX = "nodeagent"  # starts the names of our policies and the descriptions of our tokens
 
 
 def wanted_cluster_policies(spec: NodeSpec) -> tuple[Policy, ...]:
@@ -194,14 +205,6 @@ def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
 
 
 # -- Tokens
-
-ANONYMOUS_ACCESSOR = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
-# Consul's own descriptions of the token that it makes from `acl.tokens.master`, 1.8 and later.
-MASTER_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
-# Starts the descriptions of Engines' tokens, which are exempt from token rotation.
-ENGINE_TOKEN_PREFIX = f"{NAME_PREFIX} engine"
-_ACCESSOR_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # arbitrary
-Tokens = Mapping[str, Token]  # Consul's, by accessor
 
 
 def engine_token(spec: NodeSpec, node: str, id_: str, secret: Secret | None = None) -> Token:

@@ -29,62 +29,6 @@ from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-# -- Observation
-
-
-def observe_nodes(
-    spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
-) -> MembersState:
-    """Add the nodes' registrations, the cluster's keys in Consul and the Swarm's node list."""
-    return replace(
-        state,
-        registered=host.consul.registrations(NODE_SERVICE),
-        entries=host.consul.get(spec.key_prefix),
-        swarm=() if is_classic else host.engine.swarm_nodes(),
-    )
-
-
-def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
-    """Return the cluster's state on the server that handles drains and labels; else None.
-
-    That server is chosen like the acting server, but among the servers whose release supports both.
-    A classic Swarm has no such server.
-    """
-    if not spec.is_server:
-        return None
-    registered = host.consul.registrations(NODE_SERVICE)
-    unsupported = {node for node, service in registered.items() if not supports_drains(service)}
-    # Root on a worker can register anything. Then several servers act, which does no harm.
-    unsupported.discard(host.network.hostname())
-    state = observe_servers(host, excluded=unsupported)
-    if state.acting != state.node or swarm_mode.decide(spec, host, host.engine.info()).is_classic:
-        return None
-    return observe_nodes(spec, host, state, is_classic=False)
-
-
-def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
-    """Return a state with Consul's members and voters, and the acting server chosen among them."""
-    node = host.network.hostname()
-    passing = host.consul.passing_nodes(NODE_SERVICE)
-    voters = host.consul.voters()  # names by node ids
-    state = MembersState(
-        node,
-        acting="",
-        members=host.consul.members(),
-        voters=tuple(voters.values()),
-        passing=passing,
-    )
-    own_members = [member for member in state.members if member.name == node]
-    has_vote = any(member.node_id in voters for member in own_members)
-    candidates = state.alive.intersection(state.voters).difference(excluded)
-    if candidates & passing:  # else they may all be waiting for this very step
-        candidates &= passing
-    acting = min(candidates, default="")
-    return replace(state, acting=acting, has_vote=has_vote)
-
-
-# -- Queries
-
 
 @frozen_dataclass
 class MembersState:
@@ -177,6 +121,63 @@ class Departure:
     def is_released(self) -> bool:
         """Whether nodeagent was removed from an adopted node, whose Engine stays in the Swarm."""
         return self.phase == "released"
+
+
+# -- Observation
+
+
+def observe_nodes(
+    spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
+) -> MembersState:
+    """Add the nodes' registrations, the cluster's keys in Consul and the Swarm's node list."""
+    return replace(
+        state,
+        registered=host.consul.registrations(NODE_SERVICE),
+        entries=host.consul.get(spec.key_prefix),
+        swarm=() if is_classic else host.engine.swarm_nodes(),
+    )
+
+
+def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
+    """Return the cluster's state on the server that handles drains and labels; else None.
+
+    That server is chosen like the acting server, but among the servers whose release supports both.
+    A classic Swarm has no such server.
+    """
+    if not spec.is_server:
+        return None
+    registered = host.consul.registrations(NODE_SERVICE)
+    unsupported = {node for node, service in registered.items() if not supports_drains(service)}
+    # Root on a worker can register anything. Then several servers act, which does no harm.
+    unsupported.discard(host.network.hostname())
+    state = observe_servers(host, excluded=unsupported)
+    if state.acting != state.node or swarm_mode.decide(spec, host, host.engine.info()).is_classic:
+        return None
+    return observe_nodes(spec, host, state, is_classic=False)
+
+
+def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
+    """Return a state with Consul's members and voters, and the acting server chosen among them."""
+    node = host.network.hostname()
+    passing = host.consul.passing_nodes(NODE_SERVICE)
+    voters = host.consul.voters()  # names by node ids
+    state = MembersState(
+        node,
+        acting="",
+        members=host.consul.members(),
+        voters=tuple(voters.values()),
+        passing=passing,
+    )
+    own_members = [member for member in state.members if member.name == node]
+    has_vote = any(member.node_id in voters for member in own_members)
+    candidates = state.alive.intersection(state.voters).difference(excluded)
+    if candidates & passing:  # else they may all be waiting for this very step
+        candidates &= passing
+    acting = min(candidates, default="")
+    return replace(state, acting=acting, has_vote=has_vote)
+
+
+# -- Queries
 
 
 def known_node_names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:

@@ -71,6 +71,37 @@ from nodeagent.spec.spec import NodeSpec
 # This many restarts by the System Engine count as a crash loop; a single one may be an accident.
 CRASH_LOOP_RESTARTS = 3
 
+# With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
+# cannot read. That server panics at once and at each start, until it is upgraded, too.
+WRITES_NEW_RECORDS: Version = (1, 14)
+READS_NEW_RECORDS: Version = (1, 9)
+# HashiCorp's intermediate version for upgrades from 1.8 and 1.9; it was tested in a cluster with
+# 1.8.7, and with 1.20.
+INTERMEDIATE_VERSION = "1.10.12"
+# "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
+# (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
+MAX_VERSION_JUMP = 2
+LAST_1_X_VERSION: Version = (1, 22)
+
+# The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
+CONSUL = "Consul"
+SYSTEM_ENGINE = "the System Engine"
+# Consul has loaded another recovery token than the one in its files, because node-token.json was
+# replaced after its start. It then denies every request to reload them.
+OUTDATED_KEYS = "Consul's keys"
+# How long Consul or the System Engine may hang before it is restarted. By then a request that
+# depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
+HANG_GRACE_S = 180.0
+OUTDATED_KEYS_GRACE_S = 20.0
+
+# Since 1.15, a server does not start if this file shows that it was down for a week, even if it is
+# the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
+# start if a power cut has left the file empty. The file can safely be removed: a server that was
+# replaced meanwhile has lost its vote anyway.
+SERVER_METADATA = paths.CONSUL_DATA / "server_metadata.json"
+MAX_DOWNTIME_S = 6 * DAY_S  # a day less than the limit, server_rejoin_age_max
+_LONG_DOWNTIME_REASON = "it was off for too long, and would wait before it exits"
+
 
 # -- Observation
 
@@ -318,43 +349,6 @@ def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None
     return change(write, DaemonReload())
 
 
-# -- Upgrades
-
-
-def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return a wait or a block if this server cannot upgrade to the spec's version yet, or None."""
-    if not spec.is_server or _is_requested_consul_installed(spec, state):
-        return None
-    running = ""
-    if state.agent is not None:
-        if _is_this_node(spec, state, state.agent):
-            running = state.agent.version
-    elif state.container is not None:
-        running = consul_version.image_tag(_container_image(state.container))
-    return check_upgrade_path(
-        spec.consul,
-        running=running,
-        node=state.hostname,
-        members=state.members,
-    )
-
-
-def _is_requested_consul_installed(spec: NodeSpec, state: ConsulState) -> bool:
-    """Whether the spec's image or archive is installed, whatever version its name suggests."""
-    if spec.consul.runtime == "container":
-        return (
-            state.container is not None and _container_image(state.container) == spec.consul.image
-        )
-    source = (state.binary_source or "").partition(" ")[0]
-    return source == (spec.consul.image if spec.consul.runtime == "unit" else spec.consul.sha256)
-
-
-def _container_image(container: ContainerState) -> str:
-    """Return the image at the start of a container's definition; "" if we did not create it."""
-    image = re.match(r"\('([^']+)'", container.definition)
-    return image[1] if image else ""
-
-
 # -- The running Consul
 
 
@@ -473,17 +467,39 @@ def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
 
 # -- Upgrade limits
 
-# With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
-# cannot read. That server panics at once and at each start, until it is upgraded, too.
-WRITES_NEW_RECORDS: Version = (1, 14)
-READS_NEW_RECORDS: Version = (1, 9)
-# HashiCorp's intermediate version for upgrades from 1.8 and 1.9; it was tested in a cluster with
-# 1.8.7, and with 1.20.
-INTERMEDIATE_VERSION = "1.10.12"
-# "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
-# (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
-MAX_VERSION_JUMP = 2
-LAST_1_X_VERSION: Version = (1, 22)
+
+def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Return a wait or a block if this server cannot upgrade to the spec's version yet, or None."""
+    if not spec.is_server or _is_requested_consul_installed(spec, state):
+        return None
+    running = ""
+    if state.agent is not None:
+        if _is_this_node(spec, state, state.agent):
+            running = state.agent.version
+    elif state.container is not None:
+        running = consul_version.image_tag(_container_image(state.container))
+    return check_upgrade_path(
+        spec.consul,
+        running=running,
+        node=state.hostname,
+        members=state.members,
+    )
+
+
+def _is_requested_consul_installed(spec: NodeSpec, state: ConsulState) -> bool:
+    """Whether the spec's image or archive is installed, whatever version its name suggests."""
+    if spec.consul.runtime == "container":
+        return (
+            state.container is not None and _container_image(state.container) == spec.consul.image
+        )
+    source = (state.binary_source or "").partition(" ")[0]
+    return source == (spec.consul.image if spec.consul.runtime == "unit" else spec.consul.sha256)
+
+
+def _container_image(container: ContainerState) -> str:
+    """Return the image at the start of a container's definition; "" if we did not create it."""
+    image = re.match(r"\('([^']+)'", container.definition)
+    return image[1] if image else ""
 
 
 def check_upgrade_path(
@@ -566,17 +582,6 @@ def skips_too_many_versions(version: Version, target: Version) -> bool:
 
 # -- Hangs and outdated keys
 
-# The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
-CONSUL = "Consul"
-SYSTEM_ENGINE = "the System Engine"
-# Consul has loaded another recovery token than the one in its files, because node-token.json was
-# replaced after its start. It then denies every request to reload them.
-OUTDATED_KEYS = "Consul's keys"
-# How long Consul or the System Engine may hang before it is restarted. By then a request that
-# depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
-HANG_GRACE_S = 180.0
-OUTDATED_KEYS_GRACE_S = 20.0
-
 
 def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
@@ -603,14 +608,6 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
 
 
 # -- Long downtime
-
-# Since 1.15, a server does not start if this file shows that it was down for a week, even if it is
-# the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
-# start if a power cut has left the file empty. The file can safely be removed: a server that was
-# replaced meanwhile has lost its vote anyway.
-SERVER_METADATA = paths.CONSUL_DATA / "server_metadata.json"
-MAX_DOWNTIME_S = 6 * DAY_S  # a day less than the limit, server_rejoin_age_max
-_LONG_DOWNTIME_REASON = "it was off for too long, and would wait before it exits"
 
 
 def _was_down_too_long(host: Host) -> bool:

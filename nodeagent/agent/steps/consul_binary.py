@@ -33,6 +33,132 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.keys import Consul, Swarm, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
+log = logging.getLogger(__name__)
+
+# The drop-in for the System Engine's unit: see `resolve_runtime`. It also loads the image's
+# archive, which is named by its digest, so that a downgrade needs no registry.
+DROP_IN = f"""\
+# Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
+# Engine, as older releases do, has Consul run in it until the next boot.
+[Service]
+ExecStartPre=-sh -c 'systemctl disable --now {paths.CONSUL_UNIT}; touch {paths.CONSUL_IN_ENGINE}'
+ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
+    docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} load --input {{}} \\;
+"""
+
+# Written to paths.CONSUL_BINARY_SOURCE in place of the image's id, if the binary runs only inside
+# its image.
+NEEDS_ITS_IMAGE = "needs-its-image"
+# Where a new binary is tested, under the same file name, before it replaces the present one.
+_CANDIDATE_BINARY = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name
+# Records which archive and image that binary is from, and the image's id, until it has been tested.
+_CANDIDATE_SOURCE = paths.RUN / "consul-candidate"
+
+
+@frozen_dataclass
+class _ArchiveRecord:
+    """The contents of paths.CONSUL_ARCHIVE: an image of Consul, and the digest of its archive."""
+
+    image: str
+    sha256: str
+
+
+@frozen_dataclass
+class PullArchive:
+    """Pull an image from its registry into an archive, and record that archive."""
+
+    image: str
+
+    def __str__(self) -> str:
+        return f"pull image {self.image}"
+
+    def apply(self, host: Host) -> None:
+        file = paths.IMAGES / "consul.tar"
+        host.images.pull(self.image, file, watchdog_feeder(host))
+        store_archive(host, self.image, file)
+
+
+@frozen_dataclass
+class ExtractConsulBinary:
+    """Extract Consul's binary from an image and install it, if it runs outside the image."""
+
+    archive: Path  # named after its digest
+    image: str
+
+    def __str__(self) -> str:
+        return "take Consul's program out of its image"
+
+    def apply(self, host: Host) -> None:
+        feed_watchdog = watchdog_feeder(host)
+        image_id = self._unpack_candidate(host)
+        feed_watchdog()  # on a slow machine, unpacking takes half a minute
+        try:
+            version = _ask_version(host, _CANDIDATE_BINARY)
+        except HostError as error:
+            cause = error.__cause__
+            if cause is not None and not isinstance(cause, OSError):  # it timed out
+                raise
+            log.warning("Consul runs in the System Engine: %s", error)
+            image_id, version = NEEDS_ITS_IMAGE, ""
+        else:
+            host.systemd.execute("mv", "-f", str(_CANDIDATE_BINARY), str(paths.CONSUL_BINARY))
+        _record_archive(host, self.image, self.archive.name)
+        _record_binary(host, f"{self.image} {image_id}", version)
+        host.files.remove(_CANDIDATE_SOURCE)
+
+    def _unpack_candidate(self, host: Host) -> str:
+        """Return the image's id. A binary whose test has timed out is not unpacked again."""
+        source = f"{self.archive.name} {self.image}"
+        last_source, _, image_id = (host.files.read(_CANDIDATE_SOURCE) or "").rpartition(" ")
+        if last_source == source and host.files.exists(_CANDIDATE_BINARY):
+            return image_id
+        host.files.remove(_CANDIDATE_SOURCE)
+        image_id = host.images.unpack_program(self.archive, self.image, _CANDIDATE_BINARY)
+        host.files.write(_CANDIDATE_SOURCE, f"{source} {image_id}", 0o600)
+        return image_id
+
+
+@frozen_dataclass
+class RecordConsulBinary:
+    """Record the version of a binary that was installed from the archive with this digest."""
+
+    sha256: str
+
+    def __str__(self) -> str:
+        return "record the version of Consul's program"
+
+    def apply(self, host: Host) -> None:
+        _record_binary(host, self.sha256, _ask_version(host, paths.CONSUL_BINARY))
+
+
+@frozen_dataclass
+class LeaveSystemEngine:
+    """Make systemd run Consul from the next boot on; until then it stays in the System Engine.
+
+    If that fails, it is retried after that boot: the node works equally well either way.
+    """
+
+    image: str
+    archive: Path | None  # the image's file, if there is one
+
+    def __str__(self) -> str:
+        return "have systemd run Consul from the next boot on, without the System Engine"
+
+    def apply(self, host: Host) -> None:
+        host.files.write(paths.CONSUL_IN_ENGINE, "until the next boot\n", 0o600)
+        try:
+            archive = self.archive
+            if archive is None:
+                file = paths.IMAGES / "consul.tar"
+                host.system_engine.save_image(self.image, file)
+                archive = paths.IMAGES / store_archive(host, self.image, file)
+            ExtractConsulBinary(archive, self.image).apply(host)
+            if not _needs_its_image(host, self.image):
+                host.systemd.disable_without_stop(paths.SYSTEM_ENGINE_UNIT)
+        except HostError as error:
+            log.warning("Consul stays in the System Engine: %s", error)
+
+
 # -- Installation
 
 
@@ -127,17 +253,6 @@ def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
 
 # -- Choosing the runtime
 
-# The drop-in for the System Engine's unit: see `resolve_runtime`. It also loads the image's
-# archive, which is named by its digest, so that a downgrade needs no registry.
-DROP_IN = f"""\
-# Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
-# Engine, as older releases do, has Consul run in it until the next boot.
-[Service]
-ExecStartPre=-sh -c 'systemctl disable --now {paths.CONSUL_UNIT}; touch {paths.CONSUL_IN_ENGINE}'
-ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
-    docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} load --input {{}} \\;
-"""
-
 
 def resolve_runtime(spec: Spec, host: Host) -> Spec:
     """Return the spec with the runtime `unit` if systemd is to run the image's binary.
@@ -184,40 +299,7 @@ def drop_in_change(spec: Spec, host: Host) -> WriteFile | None:
     return WriteFile(paths.SYSTEM_ENGINE_DROP_IN, DROP_IN, 0o644)
 
 
-# -- The binary from an image
-
-log = logging.getLogger(__name__)
-
-# Written to paths.CONSUL_BINARY_SOURCE in place of the image's id, if the binary runs only inside
-# its image.
-NEEDS_ITS_IMAGE = "needs-its-image"
-# Where a new binary is tested, under the same file name, before it replaces the present one.
-_CANDIDATE_BINARY = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name
-# Records which archive and image that binary is from, and the image's id, until it has been tested.
-_CANDIDATE_SOURCE = paths.RUN / "consul-candidate"
-
-
-@frozen_dataclass
-class _ArchiveRecord:
-    """The contents of paths.CONSUL_ARCHIVE: an image of Consul, and the digest of its archive."""
-
-    image: str
-    sha256: str
-
-
-@frozen_dataclass
-class PullArchive:
-    """Pull an image from its registry into an archive, and record that archive."""
-
-    image: str
-
-    def __str__(self) -> str:
-        return f"pull image {self.image}"
-
-    def apply(self, host: Host) -> None:
-        file = paths.IMAGES / "consul.tar"
-        host.images.pull(self.image, file, watchdog_feeder(host))
-        store_archive(host, self.image, file)
+# -- Archives and versions
 
 
 def store_archive(host: Host, image: str, file: Path) -> str:
@@ -249,59 +331,6 @@ def recorded_archive(host: Host) -> tuple[str, str]:
     return (record.image, record.sha256) if record else ("", "")
 
 
-@frozen_dataclass
-class ExtractConsulBinary:
-    """Extract Consul's binary from an image and install it, if it runs outside the image."""
-
-    archive: Path  # named after its digest
-    image: str
-
-    def __str__(self) -> str:
-        return "take Consul's program out of its image"
-
-    def apply(self, host: Host) -> None:
-        feed_watchdog = watchdog_feeder(host)
-        image_id = self._unpack_candidate(host)
-        feed_watchdog()  # on a slow machine, unpacking takes half a minute
-        try:
-            version = _ask_version(host, _CANDIDATE_BINARY)
-        except HostError as error:
-            cause = error.__cause__
-            if cause is not None and not isinstance(cause, OSError):  # it timed out
-                raise
-            log.warning("Consul runs in the System Engine: %s", error)
-            image_id, version = NEEDS_ITS_IMAGE, ""
-        else:
-            host.systemd.execute("mv", "-f", str(_CANDIDATE_BINARY), str(paths.CONSUL_BINARY))
-        _record_archive(host, self.image, self.archive.name)
-        _record_binary(host, f"{self.image} {image_id}", version)
-        host.files.remove(_CANDIDATE_SOURCE)
-
-    def _unpack_candidate(self, host: Host) -> str:
-        """Return the image's id. A binary whose test has timed out is not unpacked again."""
-        source = f"{self.archive.name} {self.image}"
-        last_source, _, image_id = (host.files.read(_CANDIDATE_SOURCE) or "").rpartition(" ")
-        if last_source == source and host.files.exists(_CANDIDATE_BINARY):
-            return image_id
-        host.files.remove(_CANDIDATE_SOURCE)
-        image_id = host.images.unpack_program(self.archive, self.image, _CANDIDATE_BINARY)
-        host.files.write(_CANDIDATE_SOURCE, f"{source} {image_id}", 0o600)
-        return image_id
-
-
-@frozen_dataclass
-class RecordConsulBinary:
-    """Record the version of a binary that was installed from the archive with this digest."""
-
-    sha256: str
-
-    def __str__(self) -> str:
-        return "record the version of Consul's program"
-
-    def apply(self, host: Host) -> None:
-        _record_binary(host, self.sha256, _ask_version(host, paths.CONSUL_BINARY))
-
-
 def _ask_version(host: Host, binary: Path) -> str:
     version = re.search(r"Consul v(\S+)", host.systemd.execute(str(binary), "version"))
     return version[1] if version else ""
@@ -319,34 +348,6 @@ def installed_version(consul: Consul, host: Host) -> str:
     version, _, source = (host.files.read(paths.CONSUL_BINARY_VERSION) or "").partition(" ")
     # An update removes the source, so that the binary is installed again.
     return version if host.files.read(paths.CONSUL_BINARY_SOURCE) in (source, None) else ""
-
-
-@frozen_dataclass
-class LeaveSystemEngine:
-    """Make systemd run Consul from the next boot on; until then it stays in the System Engine.
-
-    If that fails, it is retried after that boot: the node works equally well either way.
-    """
-
-    image: str
-    archive: Path | None  # the image's file, if there is one
-
-    def __str__(self) -> str:
-        return "have systemd run Consul from the next boot on, without the System Engine"
-
-    def apply(self, host: Host) -> None:
-        host.files.write(paths.CONSUL_IN_ENGINE, "until the next boot\n", 0o600)
-        try:
-            archive = self.archive
-            if archive is None:
-                file = paths.IMAGES / "consul.tar"
-                host.system_engine.save_image(self.image, file)
-                archive = paths.IMAGES / store_archive(host, self.image, file)
-            ExtractConsulBinary(archive, self.image).apply(host)
-            if not _needs_its_image(host, self.image):
-                host.systemd.disable_without_stop(paths.SYSTEM_ENGINE_UNIT)
-        except HostError as error:
-            log.warning("Consul stays in the System Engine: %s", error)
 
 
 def _needs_its_image(host: Host, image: str) -> bool:

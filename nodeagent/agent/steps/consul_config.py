@@ -51,6 +51,99 @@ _ALLOW_COLONS_KEY = "disable_http_unprintable_char_filter"
 # Consul reads these keys when its cluster is bootstrapped, and never again.
 _BOOTSTRAP_KEYS = ("bootstrap_expect", "autopilot")
 
+# https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/acl
+_TOKENS_RENAMED_IN = (1, 11)
+_TOKEN_NAMES = {"agent_master": "agent_recovery", "master": "initial_management"}
+# https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/tls
+_TLS_MOVED_IN = (1, 12)
+_TLS_SECTIONS = {
+    "verify_incoming": "defaults",
+    "verify_outgoing": "defaults",
+    "verify_server_hostname": "internal_rpc",
+    "ca_file": "defaults",
+    "cert_file": "defaults",
+    "key_file": "defaults",
+}
+
+# With less free disk space Consul keeps running, but soon stores none of the cluster's writes, and
+# reports that only in its log. Since 1.20 a server allocates this much for each segment of its Raft
+# log (hashicorp/raft-wal, DefaultSegmentSize).
+MIN_FREE_BYTES = 1 << 26
+
+# For these clouds, auto-join gets the credentials, the region or the project from the metadata
+# service (hashicorp/go-discover, the folders below `provider`).
+CLOUDS_NEEDING_METADATA = ("aws", "azure", "gce", "os")
+DROP_IN = """\
+# Written by nodeagent: Consul needs the metadata service here, for the list of servers or for DNS.
+[Service]
+IPAddressDeny=
+"""
+
+
+@frozen_dataclass
+class MetadataAccessState:
+    """The drop-in, and whether this machine needs it for DNS."""
+
+    is_dns_server: bool = False  # resolv.conf lists the metadata service's address
+    drop_in: str | None = None
+    daemon_reload: PendingReload = PendingReload(paths.CONSUL_DROP_IN_PENDING)
+
+
+@frozen_dataclass
+class ConsulState:
+    """Consul's files, the unit or container that runs it, and what it reports about itself.
+
+    The step `consul` observes it. It is defined here because the configuration is rendered from it.
+    """
+
+    address: str  # this node's cluster address
+    hostname: str
+    agent: ConsulSelf | None  # None while Consul does not answer
+    config: str | None = field(repr=False)  # the present text of consul.json
+    unit: Unit  # the System Engine's, or Consul's own where systemd runs it
+    has_spec_archive: bool  # the archive with the digest consul.sha256 is on this disk
+    journal: tuple[str, ...] = ()  # the unit's last lines, if it has failed
+    image_archive: Path | None = None  # specified in the spec, or pulled by this node
+    is_archive_recorded: bool = True  # if not, it would be left behind when the image changes
+    members: tuple[Member, ...] = ()  # read only on a server that is to be upgraded
+    free_bytes: int = MIN_FREE_BYTES
+
+    # Where the System Engine runs Consul
+    system_engine_answers: bool = False
+    has_image: bool = False
+    container: ContainerState | None = None
+    stays_in_system_engine: bool = True  # Consul belongs there, also after the next boot
+    is_leaving_system_engine: bool = False  # the move at the next boot is prepared, or has failed
+    has_conflicting_unit: bool = False  # Consul's own unit is active, too
+
+    # Where systemd runs Consul
+    binary_source: str | None = None  # the image or archive from which the binary was installed
+    binary_version: str = ""  # determines the key names
+    keys: str = field(default="", repr=False)  # the text of keys.json
+    invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
+    system_engine_drop_in: str | None = None
+    metadata: MetadataAccessState = MetadataAccessState()
+
+    # DNS
+    serves_dns: bool = False  # Consul itself listens on dns.ADDRESS
+    forwarders: tuple[str, ...] = ()  # if so, the machine's DNS servers for other names
+    recursors: str | None = None  # the present text of recursors.json, which lists them
+
+    # The configuration
+    reload: PendingReload = PendingReload(paths.CONSUL_RELOAD_PENDING)
+    needs_no_join: bool = False  # only `retry_join` is outdated, and Consul has a leader without it
+    has_joined_swarm: bool = False  # so the cluster's Consul has been bootstrapped
+    is_classic: bool = False  # that Swarm is a classic one
+    validation_error: str | None = None  # of the new configuration; "": valid; None: not validated
+
+    # Faults
+    hang: str = ""  # what hangs, as consul.py names it; "" for none
+    hang_grace: GracePeriod = GracePeriod(paths.CONSUL_HUNG)
+    was_down_too_long: bool = False  # according to Consul's own server_metadata.json
+
+
+# -- Rendering
+
 
 def render(
     spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = False, version: str = ""
@@ -295,20 +388,6 @@ def as_json(config: dict[str, Any]) -> str:
 
 # -- Key names by version
 
-# https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/acl
-_TOKENS_RENAMED_IN = (1, 11)
-_TOKEN_NAMES = {"agent_master": "agent_recovery", "master": "initial_management"}
-# https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/tls
-_TLS_MOVED_IN = (1, 12)
-_TLS_SECTIONS = {
-    "verify_incoming": "defaults",
-    "verify_outgoing": "defaults",
-    "verify_server_hostname": "internal_rpc",
-    "ca_file": "defaults",
-    "cert_file": "defaults",
-    "key_file": "defaults",
-}
-
 
 def _config_for_version(config: dict[str, Any], version: str) -> dict[str, Any]:
     """Return the content of consul.json with this version's names.
@@ -344,97 +423,7 @@ def keys_for_version(text: str, version: str) -> str:
     return text if names.keys().isdisjoint(tokens) else json.dumps(keys, indent=1) + "\n"
 
 
-# With less free disk space Consul keeps running, but soon stores none of the cluster's writes, and
-# reports that only in its log. Since 1.20 a server allocates this much for each segment of its Raft
-# log (hashicorp/raft-wal, DefaultSegmentSize).
-MIN_FREE_BYTES = 1 << 26
-
-
-@frozen_dataclass
-class MetadataAccessState:
-    """The drop-in, and whether this machine needs it for DNS."""
-
-    is_dns_server: bool = False  # resolv.conf lists the metadata service's address
-    drop_in: str | None = None
-    daemon_reload: PendingReload = PendingReload(paths.CONSUL_DROP_IN_PENDING)
-
-
-@frozen_dataclass
-class ConsulState:
-    """Consul's files, the unit or container that runs it, and what it reports about itself.
-
-    The step `consul` observes it. It is defined here because the configuration is rendered from it.
-    """
-
-    address: str  # this node's cluster address
-    hostname: str
-    agent: ConsulSelf | None  # None while Consul does not answer
-    config: str | None = field(repr=False)  # the present text of consul.json
-    unit: Unit  # the System Engine's, or Consul's own where systemd runs it
-    has_spec_archive: bool  # the archive with the digest consul.sha256 is on this disk
-    journal: tuple[str, ...] = ()  # the unit's last lines, if it has failed
-    image_archive: Path | None = None  # specified in the spec, or pulled by this node
-    is_archive_recorded: bool = True  # if not, it would be left behind when the image changes
-    members: tuple[Member, ...] = ()  # read only on a server that is to be upgraded
-    free_bytes: int = MIN_FREE_BYTES
-
-    # Where the System Engine runs Consul
-    system_engine_answers: bool = False
-    has_image: bool = False
-    container: ContainerState | None = None
-    stays_in_system_engine: bool = True  # Consul belongs there, also after the next boot
-    is_leaving_system_engine: bool = False  # the move at the next boot is prepared, or has failed
-    has_conflicting_unit: bool = False  # Consul's own unit is active, too
-
-    # Where systemd runs Consul
-    binary_source: str | None = None  # the image or archive from which the binary was installed
-    binary_version: str = ""  # determines the key names
-    keys: str = field(default="", repr=False)  # the text of keys.json
-    invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
-    system_engine_drop_in: str | None = None
-    metadata: MetadataAccessState = MetadataAccessState()
-
-    # DNS
-    serves_dns: bool = False  # Consul itself listens on dns.ADDRESS
-    forwarders: tuple[str, ...] = ()  # if so, the machine's DNS servers for other names
-    recursors: str | None = None  # the present text of recursors.json, which lists them
-
-    # The configuration
-    reload: PendingReload = PendingReload(paths.CONSUL_RELOAD_PENDING)
-    needs_no_join: bool = False  # only `retry_join` is outdated, and Consul has a leader without it
-    has_joined_swarm: bool = False  # so the cluster's Consul has been bootstrapped
-    is_classic: bool = False  # that Swarm is a classic one
-    validation_error: str | None = None  # of the new configuration; "": valid; None: not validated
-
-    # Faults
-    hang: str = ""  # what hangs, as consul.py names it; "" for none
-    hang_grace: GracePeriod = GracePeriod(paths.CONSUL_HUNG)
-    was_down_too_long: bool = False  # according to Consul's own server_metadata.json
-
-
-def read_if_private(files: Files, path: Path) -> str | None:
-    """Return the text of one of Consul's files; None if it is missing or not private to root.
-
-    Consul cannot read another user's file although it runs as root, because its container has only
-    the capabilities that it needs. Such a file is therefore written again, like a missing one.
-    """
-    return files.read(path) if files.is_private(path) else None
-
-
-def is_running(container: ContainerState | None) -> bool:
-    return container is not None and container.status == "running"
-
-
 # -- Metadata service access
-
-# For these clouds, auto-join gets the credentials, the region or the project from the metadata
-# service (hashicorp/go-discover, the folders below `provider`).
-CLOUDS_NEEDING_METADATA = ("aws", "azure", "gce", "os")
-DROP_IN = """\
-# Written by nodeagent: Consul needs the metadata service here, for the list of servers or for DNS.
-[Service]
-IPAddressDeny=
-"""
 
 
 def observe_metadata_access(host: Host) -> MetadataAccessState:
@@ -480,7 +469,20 @@ def _auto_join_needs_metadata(spec: Spec) -> bool:
     return any(cloud is not None and cloud[1] in CLOUDS_NEEDING_METADATA for cloud in clouds)
 
 
-# -- Disk space
+# -- Shared helpers
+
+
+def read_if_private(files: Files, path: Path) -> str | None:
+    """Return the text of one of Consul's files; None if it is missing or not private to root.
+
+    Consul cannot read another user's file although it runs as root, because its container has only
+    the capabilities that it needs. Such a file is therefore written again, like a missing one.
+    """
+    return files.read(path) if files.is_private(path) else None
+
+
+def is_running(container: ContainerState | None) -> bool:
+    return container is not None and container.status == "running"
 
 
 def block_on_full_disk(free_bytes: int) -> Plan:

@@ -16,9 +16,27 @@ from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.spec import NodeSpec
 
-# -- Waiting for apt
-
 APT_POLL_S = 3.0  # rounds would take CPU time from apt, whose exit wakes the agent anyway
+ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node
+
+
+@frozen_dataclass
+class PackagesState(Generic[Observed]):
+    """The state of a step that `after_packages` has wrapped."""
+
+    unfinished: Plan | None  # a wait or a block, as long as apt has not succeeded
+    step_state: Observed | None  # None: it cannot be observed before that
+
+
+@frozen_dataclass
+class DeferredState(Generic[Observed]):
+    """The state of a step that `defer_while_as_found` has wrapped."""
+
+    is_as_found: bool
+    step_state: Observed
+
+
+# -- Waiting for apt
 
 
 def _check_packages(files: Files) -> Plan | None:
@@ -36,14 +54,6 @@ def _check_packages(files: Files) -> Plan | None:
         "apt has not finished installing this machine's packages",
         fix=f"sh {paths.CLOUD_INIT_SCRIPT}",
     )
-
-
-@frozen_dataclass
-class PackagesState(Generic[Observed]):
-    """The state of a step that `after_packages` has wrapped."""
-
-    unfinished: Plan | None  # a wait or a block, as long as apt has not succeeded
-    step_state: Observed | None  # None: it cannot be observed before that
 
 
 def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
@@ -83,16 +93,6 @@ def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
 
 
 # -- Adopted nodes
-
-ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node
-
-
-@frozen_dataclass
-class DeferredState(Generic[Observed]):
-    """The state of a step that `defer_while_as_found` has wrapped."""
-
-    is_as_found: bool
-    step_state: Observed
 
 
 def defer_while_as_found(

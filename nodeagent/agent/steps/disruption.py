@@ -57,8 +57,6 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-# -- Postponing plans
-
 # Longer than a drain, plus the time for which an Engine may hang with new options, plus its restart
 # with the old ones. A machine that dies loses its sessions at once, when its health check fails.
 LOCK_TTL_S = 600
@@ -75,6 +73,14 @@ _NAMES: dict[Disruption, str] = {
     "restart-engine": "the restart of the Engine",
     "reboot": "the reboot",
 }
+
+
+@frozen_dataclass
+class _LocalDataRecord:
+    services: tuple[LocalData, ...]
+
+
+# -- Postponing plans
 
 
 def guarded(step: AnyStep) -> AnyStep:
@@ -185,11 +191,6 @@ def _objection_to_drain(
 
 
 # -- Collecting the view
-
-
-@frozen_dataclass
-class _LocalDataRecord:
-    services: tuple[LocalData, ...]
 
 
 def dump_local_data(found: Sequence[LocalData]) -> str:

@@ -66,6 +66,14 @@ NAMESERVER_LINE = f"nameserver {ADDRESS}\n"
 # (moby libnetwork/resolvconf, defaultIPv4Dns).
 DOCKER_DEFAULT_SERVERS = ("8.8.8.8", "8.8.4.4")
 
+# glibc, and resolvers that imitate it, use at most this many servers (resolv.conf(5), MAXNS).
+MAX_SERVERS = 3
+# The addresses of systemd-resolved's stub listener (systemd-resolved.service(8)).
+STUB_SERVERS = ("127.0.0.53", "127.0.0.54")
+# As glibc reads it: the keyword begins the line, and the address ends at a space or a comment.
+NAMESERVER = re.compile(r"^nameserver[ \t]+([^\s;#]+)", re.MULTILINE)
+
+
 # Consul, in a container or not. No other program of root's listens on exactly this address.
 _CONSUL_LISTENER = Listener(ADDRESS, "root")
 _RESOLVED_LISTENER = Listener(ADDRESS, RESOLVED_USER)
@@ -73,6 +81,8 @@ _INTERFACE_SETTINGS = Path("/proc/sys/net/ipv4/conf")
 
 PeerNetworks = tuple[str, ...]  # networks where other machines are, as NETWORK@INTERFACE
 Listeners = tuple[Listener, ...]
+
+DnsServers = tuple[str, ...]  # their addresses, in the order in which they are queried
 
 
 @frozen_dataclass
@@ -439,15 +449,6 @@ def _listeners_on_address(listeners: Listeners) -> set[Listener]:
 
 
 # -- Parsing the resolver's files
-
-# glibc, and resolvers that imitate it, use at most this many servers (resolv.conf(5), MAXNS).
-MAX_SERVERS = 3
-# The addresses of systemd-resolved's stub listener (systemd-resolved.service(8)).
-STUB_SERVERS = ("127.0.0.53", "127.0.0.54")
-# As glibc reads it: the keyword begins the line, and the address ends at a space or a comment.
-NAMESERVER = re.compile(r"^nameserver[ \t]+([^\s;#]+)", re.MULTILINE)
-
-DnsServers = tuple[str, ...]  # their addresses, in the order in which they are queried
 
 
 def parse_nameservers(resolv_conf: str | None) -> DnsServers:

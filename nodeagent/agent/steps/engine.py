@@ -57,6 +57,23 @@ from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import STORAGE_OPTIONS, EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 
+# How long an Engine may take to show options that it has reloaded.
+RELOAD_DEADLINE_S = 10.0
+
+
+@frozen_dataclass
+class OptionMismatch:
+    """An option whose value in the running Engine differs from daemon.json."""
+
+    option: str
+    message: str
+
+    @property
+    def fix(self) -> str:
+        """The advice to look for a command-line flag, which applies on top of daemon.json."""
+        find_flag = f"systemctl cat docker.service; look for --{self.option}"
+        return f"{find_flag}; then systemctl restart docker.service"
+
 
 def diff(spec: NodeSpec, state: EngineState) -> Plan:
     """Merge the spec's options into daemon.json, and make the Engine run with that file.
@@ -202,10 +219,6 @@ def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
         if daemon_json.is_same(original_options, owner_options):
             text = state.original
     return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
-
-
-# How long an Engine may take to show options that it has reloaded.
-RELOAD_DEADLINE_S = 10.0
 
 
 # -- Writing a new file
@@ -758,20 +771,6 @@ def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
 
 
 # -- Option mismatches
-
-
-@frozen_dataclass
-class OptionMismatch:
-    """An option whose value in the running Engine differs from daemon.json."""
-
-    option: str
-    message: str
-
-    @property
-    def fix(self) -> str:
-        """The advice to look for a command-line flag, which applies on top of daemon.json."""
-        find_flag = f"systemctl cat docker.service; look for --{self.option}"
-        return f"{find_flag}; then systemctl restart docker.service"
 
 
 def _first_mismatch(

@@ -41,6 +41,21 @@ DOCKER_SNAP = "snap.docker.dockerd.service"
 # The entries of `volumes/` in the data-root that are not volumes.
 NOT_VOLUMES = frozenset(("metadata.db", "backingFsBlockDev"))
 
+# How long an Engine may take to start with new options before they are rolled back. It needs most
+# of a minute with a thousand containers, or if its log server is unreachable. An Engine that keeps
+# its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of 7 s), after
+# agent/classic/cluster_store.py has delayed it for up to a minute.
+START_DEADLINE_S = 90.0
+START_WITH_STORE_DEADLINE_S = 240.0
+# An Engine that hangs uses no CPU time. An Engine that keeps using CPU time is on a slow machine,
+# so its deadline is extended. (Under emulation, it takes two minutes to start.)
+EXTRA_S_PER_CPU_S = 5
+MAX_EXTRA_S = 900.0
+
+DB_FILE = NETWORK_DB  # below the Engine's data-root
+BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
+_BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have same bridge name")
+
 
 @frozen_dataclass
 class PendingAction:
@@ -315,21 +330,6 @@ def _last_two_starts(journal: tuple[str, ...]) -> tuple[str, ...]:
     return journal[start_before_last:]
 
 
-# -- The start deadline
-
-# How long an Engine may take to start with new options before they are rolled back. It needs most
-# of a minute with a thousand containers, or if its log server is unreachable. An Engine that keeps
-# its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of 7 s), after
-# agent/classic/cluster_store.py has delayed it for up to a minute.
-START_DEADLINE_S = 90.0
-START_WITH_STORE_DEADLINE_S = 240.0
-
-# An Engine that hangs uses no CPU time. An Engine that keeps using CPU time is on a slow machine,
-# so its deadline is extended. (Under emulation, it takes two minutes to start.)
-EXTRA_S_PER_CPU_S = 5
-MAX_EXTRA_S = 900.0
-
-
 def _start_deadline_s(unit: Unit, *, has_cluster_store: bool) -> float:
     """Return the time within which the Engine of this unit has to answer after its start."""
     usual_s = START_WITH_STORE_DEADLINE_S if has_cluster_store else START_DEADLINE_S
@@ -338,10 +338,6 @@ def _start_deadline_s(unit: Unit, *, has_cluster_store: bool) -> float:
 
 
 # -- The network database
-
-DB_FILE = NETWORK_DB  # below the Engine's data-root
-BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
-_BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have same bridge name")
 
 
 def _is_cause_of_failure(journal: Iterable[str]) -> bool:

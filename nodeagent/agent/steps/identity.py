@@ -157,6 +157,13 @@ class IdentityRecord:
 
 
 @frozen_dataclass
+class _RecordedRole:
+    """The role in identity.json, which is read even if the rest is damaged or of a newer format."""
+
+    role: Role
+
+
+@frozen_dataclass
 class IdentityState:
     """This machine's identity, and the recorded identity of the state on its disk."""
 
@@ -491,13 +498,6 @@ def recorded_address(files: Files) -> str:
         return IdentityRecord.parse(files.read(paths.IDENTITY) or "{}").address
     except (HostError, ValueError):
         return ""
-
-
-@frozen_dataclass
-class _RecordedRole:
-    """The role in identity.json, which is read even if the rest is damaged or of a newer format."""
-
-    role: Role
 
 
 def recorded_role(text: str | None) -> Role | Literal[""]:

@@ -65,6 +65,32 @@ from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
+GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
+
+NEW_TOKEN_COMMAND = (
+    f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
+)
+MAX_NAMES = 5  # in one message
+
+WRITES_PER_GRACE_PERIOD = 100
+MIN_INTERVAL_S = 10.0  # between two writes of a record, however short the grace period is
+MAX_ADDED_S = 60.0  # the most that one update adds, or two intervals if that is longer
+DISPOSABLE_GRACE_S = 120  # if the machine has not announced its shutdown; enough for a reboot
+ENDS_SOON_S = 60.0  # this close to its end, a grace period is checked more often
+
+
+@frozen_dataclass
+class Absence:
+    """How long a node had been gone when a server last recorded its absence."""
+
+    gone_s: Annotated[json_records.Seconds, json_records.Key("for_s")]
+    # By that server's clock, in s since 1970.
+    recorded_at: Annotated[json_records.Seconds, json_records.Key("at_s")]
+
+    def dump(self) -> str:
+        # The time is rounded down: one in the future would look like a clock that was set back.
+        return json_records.dump(Absence(round(self.gone_s), int(self.recorded_at)))
+
 
 def observe(spec: NodeSpec, host: Host) -> MembersState | None:
     """Return None on a worker. The acting server observes more than the other servers do."""
@@ -306,8 +332,6 @@ def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> boo
 
 # -- Wrongly listed nodes
 
-GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
-
 
 def reconnect_falsely_down(state: MembersState) -> Iterator[Change]:
     """Yield the changes that make wrongly listed nodes register again, once per grace period.
@@ -346,11 +370,6 @@ def _wrongly_listed_nodes(state: MembersState) -> Iterator[tuple[str, str]]:
 
 
 # -- Lost tokens
-
-NEW_TOKEN_COMMAND = (
-    f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
-)
-MAX_NAMES = 5  # in one message
 
 
 def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
@@ -545,25 +564,6 @@ def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Chang
 
 
 # -- Absence records
-
-WRITES_PER_GRACE_PERIOD = 100
-MIN_INTERVAL_S = 10.0  # between two writes of a record, however short the grace period is
-MAX_ADDED_S = 60.0  # the most that one update adds, or two intervals if that is longer
-DISPOSABLE_GRACE_S = 120  # if the machine has not announced its shutdown; enough for a reboot
-ENDS_SOON_S = 60.0  # this close to its end, a grace period is checked more often
-
-
-@frozen_dataclass
-class Absence:
-    """How long a node had been gone when a server last recorded its absence."""
-
-    gone_s: Annotated[json_records.Seconds, json_records.Key("for_s")]
-    # By that server's clock, in s since 1970.
-    recorded_at: Annotated[json_records.Seconds, json_records.Key("at_s")]
-
-    def dump(self) -> str:
-        # The time is rounded down: one in the future would look like a clock that was set back.
-        return json_records.dump(Absence(round(self.gone_s), int(self.recorded_at)))
 
 
 def _grace_period_s(spec: NodeSpec, state: MembersState, node: str) -> int | None:

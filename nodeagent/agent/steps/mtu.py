@@ -35,14 +35,6 @@ GRACE_PERIOD_S = 600.0  # briefly trying another MTU must not restart all Engine
 MTU_OPTION_MIN_VERSION = (24, 0)  # the first Engine with `default-network-opts`
 
 
-def parse(text: str | None) -> int:
-    """Return the MTU in a text, within its limits; the default for anything else."""
-    digits = (text or "").strip()
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= len("65536")):
-        return DEFAULT_MTU
-    return min(max(int(digits), MIN_MTU), DEFAULT_MTU)
-
-
 @frozen_dataclass
 class Mtus:
     """The MTUs of the network below this node's overlay networks."""
@@ -56,6 +48,31 @@ class Mtus:
     @property
     def for_overlays(self) -> int:
         return min(self.own, self.cluster)
+
+
+@frozen_dataclass
+class ReplaceIngress:
+    """Recreate the network `ingress` with an MTU.
+
+    An Engine without `default-network-opts` accepts an MTU only when a network is created. For
+    `ingress`, the last harmless moment for that is before any node has joined the new Swarm.
+    """
+
+    mtu: int
+
+    def __str__(self) -> str:
+        return f"create the network ingress anew, for packets of {self.mtu} bytes"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_replace_ingress({DRIVER_MTU: str(self.mtu)})
+
+
+def parse(text: str | None) -> int:
+    """Return the MTU in a text, within its limits; the default for anything else."""
+    digits = (text or "").strip()
+    if not (digits.isascii() and digits.isdigit() and len(digits) <= len("65536")):
+        return DEFAULT_MTU
+    return min(max(int(digits), MIN_MTU), DEFAULT_MTU)
 
 
 def observe(spec: NodeSpec, host: Host) -> Mtus:
@@ -111,23 +128,6 @@ def cache_cluster_mtu(recorded: str, cached: str | None) -> Iterator[Change]:
         yield RemoveFile(paths.CLUSTER_MTU)
     else:
         yield WriteFile(paths.CLUSTER_MTU, f"{parse(recorded)}\n", 0o600)
-
-
-@frozen_dataclass
-class ReplaceIngress:
-    """Recreate the network `ingress` with an MTU.
-
-    An Engine without `default-network-opts` accepts an MTU only when a network is created. For
-    `ingress`, the last harmless moment for that is before any node has joined the new Swarm.
-    """
-
-    mtu: int
-
-    def __str__(self) -> str:
-        return f"create the network ingress anew, for packets of {self.mtu} bytes"
-
-    def apply(self, host: Host) -> None:
-        host.engine.swarm_replace_ingress({DRIVER_MTU: str(self.mtu)})
 
 
 def ingress_to_replace(host: Host, version: str) -> ReplaceIngress | None:

@@ -62,6 +62,21 @@ _FIX_FOR_WRONG_KEYS = (
 )
 
 
+START_RESTORE = StartTransientUnit(
+    paths.RESTORE_UNIT,
+    "restore the cluster from its backup",
+    (str(paths.LAUNCHER), "restore-here"),
+)
+
+
+@frozen_dataclass
+class UnfinishedRestore:
+    """A restore that has not finished yet."""
+
+    progress: RestoreProgress
+    is_running: bool
+
+
 @frozen_dataclass
 class QuorumState:
     """This node's view of Consul: the cluster's records if there is a leader, else why not."""
@@ -412,20 +427,6 @@ def _handle_unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:
 
 
 # -- Restoring a backup
-
-START_RESTORE = StartTransientUnit(
-    paths.RESTORE_UNIT,
-    "restore the cluster from its backup",
-    (str(paths.LAUNCHER), "restore-here"),
-)
-
-
-@frozen_dataclass
-class UnfinishedRestore:
-    """A restore that has not finished yet."""
-
-    progress: RestoreProgress
-    is_running: bool
 
 
 def needs_restore(spec: Spec, host: Host) -> bool:

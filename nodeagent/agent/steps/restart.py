@@ -39,6 +39,10 @@ from nodeagent.shared.records.drain_records import (
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
+# An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
+GRACE_PERIOD_S = 150.0
+_RESTARTED = " (restarted)"  # appended to the wrong name in the marker file
+
 
 @frozen_dataclass
 class HostnameState:
@@ -236,10 +240,6 @@ def _drain(state: RestartState) -> Plan | None:
 
 
 # -- Wrong host names
-
-# An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
-GRACE_PERIOD_S = 150.0
-_RESTARTED = " (restarted)"  # appended to the wrong name in the marker file
 
 
 def _observe_hostname(host: Host, engine: EngineInfo | None) -> HostnameState:

@@ -89,6 +89,96 @@ class SecretsState:
     consul_version: str = ""  # determines the key names
 
 
+@frozen_dataclass
+class IssueCertificate:
+    """Create a new key and certificate for this server, signed by one of the cluster's CAs.
+
+    Only servers can do so: they have the seed from which the CA's key is derived.
+    """
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    path: Path  # of the file that has both, in PEM
+    seed: Secret
+    authority: str = field(repr=False)  # the CA's certificate, in PEM
+    names: tuple[str, ...]  # DNS names; the last one is shown
+    lifetime_s: int
+    reason: str
+    addresses: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        at_address = f" at {self.addresses[0]}" if self.addresses else ""
+        return f"issue a certificate for {self.names[-1]}{at_address}: {self.reason}"
+
+    def apply(self, host: Host) -> None:
+        certificate_and_key = host.pki.issue(
+            self.seed,
+            self.authority,
+            self.names,
+            self.lifetime_s,
+            host.clock.now(),
+            self.addresses,
+        )
+        text = certificate_and_key.reveal()
+        host.files.write(self.path, text, 0o600)
+
+
+@frozen_dataclass
+class CreateNodeToken:
+    """Generate this node's own ACL tokens, or one more for a new generation of tokens.
+
+    The servers create such a token in Consul later, at the node's request.
+    """
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    path: Path
+    present: NodeTokens | None  # what the file holds now
+    generation: str  # of the cluster's tokens; "": servers need only the recovery token
+    recovery: Secret | None = None  # the recovery token that Consul knows, if this file was lost
+
+    def __str__(self) -> str:
+        return "create this node's own token"
+
+    def apply(self, host: Host) -> None:
+        def new_token() -> Secret:
+            seed = host.pki.seed()
+            return cluster_secrets.derive_token(host.pki, seed, "node token")
+
+        own_tokens = self.present
+        if own_tokens is None:
+            own_tokens = NodeTokens(self.recovery or new_token(), {})
+        if self.generation:
+            tokens = dict(own_tokens.tokens)
+            tokens[self.generation] = new_token()
+            own_tokens = replace(own_tokens, tokens=tokens)
+        text = own_tokens.dump().reveal()
+        host.files.write(self.path, text, 0o600)
+
+
+@frozen_dataclass
+class SendWorkerRequest:
+    """Write a worker's request to Consul, with a secret that only servers can decrypt."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    key: str
+    request: TokenRequest | EngineRequest = field(repr=False)
+    secret: Secret
+    authority: str = field(repr=False)  # the certificate of the CA, whose key only servers have
+    seen_index: int
+    what: str  # completes "ask the servers for …"
+
+    def __str__(self) -> str:
+        return f"ask the servers for {self.what}"
+
+    def apply(self, host: Host) -> None:
+        sealed_secret = host.pki.seal(self.authority, self.secret)
+        request = replace(self.request, sealed=sealed_secret)
+        text = request.dump()
+        compare_and_set(host, self.key, text, self.seen_index)
+
+
 def observe(spec: NodeSpec, host: Host) -> SecretsState:
     """Read the secrets and Consul's files.
 
@@ -445,96 +535,6 @@ def _describe_time_left(state: SecretsState) -> str:
         unit = "hours"
         count = left_s // 3600
     return f"certificate valid for {count:.0f} more {unit}"
-
-
-@frozen_dataclass
-class IssueCertificate:
-    """Create a new key and certificate for this server, signed by one of the cluster's CAs.
-
-    Only servers can do so: they have the seed from which the CA's key is derived.
-    """
-
-    leaves_daemons_alone: ClassVar[bool] = True
-
-    path: Path  # of the file that has both, in PEM
-    seed: Secret
-    authority: str = field(repr=False)  # the CA's certificate, in PEM
-    names: tuple[str, ...]  # DNS names; the last one is shown
-    lifetime_s: int
-    reason: str
-    addresses: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        at_address = f" at {self.addresses[0]}" if self.addresses else ""
-        return f"issue a certificate for {self.names[-1]}{at_address}: {self.reason}"
-
-    def apply(self, host: Host) -> None:
-        certificate_and_key = host.pki.issue(
-            self.seed,
-            self.authority,
-            self.names,
-            self.lifetime_s,
-            host.clock.now(),
-            self.addresses,
-        )
-        text = certificate_and_key.reveal()
-        host.files.write(self.path, text, 0o600)
-
-
-@frozen_dataclass
-class CreateNodeToken:
-    """Generate this node's own ACL tokens, or one more for a new generation of tokens.
-
-    The servers create such a token in Consul later, at the node's request.
-    """
-
-    leaves_daemons_alone: ClassVar[bool] = True
-
-    path: Path
-    present: NodeTokens | None  # what the file holds now
-    generation: str  # of the cluster's tokens; "": servers need only the recovery token
-    recovery: Secret | None = None  # the recovery token that Consul knows, if this file was lost
-
-    def __str__(self) -> str:
-        return "create this node's own token"
-
-    def apply(self, host: Host) -> None:
-        def new_token() -> Secret:
-            seed = host.pki.seed()
-            return cluster_secrets.derive_token(host.pki, seed, "node token")
-
-        own_tokens = self.present
-        if own_tokens is None:
-            own_tokens = NodeTokens(self.recovery or new_token(), {})
-        if self.generation:
-            tokens = dict(own_tokens.tokens)
-            tokens[self.generation] = new_token()
-            own_tokens = replace(own_tokens, tokens=tokens)
-        text = own_tokens.dump().reveal()
-        host.files.write(self.path, text, 0o600)
-
-
-@frozen_dataclass
-class SendWorkerRequest:
-    """Write a worker's request to Consul, with a secret that only servers can decrypt."""
-
-    leaves_daemons_alone: ClassVar[bool] = True
-
-    key: str
-    request: TokenRequest | EngineRequest = field(repr=False)
-    secret: Secret
-    authority: str = field(repr=False)  # the certificate of the CA, whose key only servers have
-    seen_index: int
-    what: str  # completes "ask the servers for …"
-
-    def __str__(self) -> str:
-        return f"ask the servers for {self.what}"
-
-    def apply(self, host: Host) -> None:
-        sealed_secret = host.pki.seal(self.authority, self.secret)
-        request = replace(self.request, sealed=sealed_secret)
-        text = request.dump()
-        compare_and_set(host, self.key, text, self.seen_index)
 
 
 STEP = Step("secrets", requires=("identity",), observe=observe, diff=diff)

@@ -57,6 +57,27 @@ from nodeagent.shared.records.recovery_records import RecoveryTask, laptop_comma
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
 
+_AWAITED_MANAGER = "a Swarm manager to be registered in Consul"  # what a node waits for
+_LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never published"
+_HINT_IF_REMOVED = (
+    "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
+)
+# The Engine's Swarm states that only an operator can resolve, each with the fix.
+_FIX_BY_SWARM_STATE = {
+    "locked": "docker swarm unlock",
+    "error": "systemctl restart docker.service; if that changes nothing, and the other managers "
+    "have a quorum: docker swarm leave --force, to join again",
+}
+_FIX_FOR_ONLY_MANAGER = (
+    "systemctl restart docker.service; if that changes nothing, restore a backup onto a new machine"
+)
+
+_DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
+# An Engine renews its certificate after 50 to 80 % of its validity (swarmkit ca/config.go), so more
+# than a year is left whenever a machine is switched off.
+CERTIFICATE_LIFE_S = 6 * 365 * DAY_S
+_EXPIRED_ERROR = "not valid after"  # swarmkit ca/certificates.go, `checkExpiry`
+
 
 @frozen_dataclass
 class SwarmState:
@@ -155,21 +176,6 @@ def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
 
 
 # -- The native Swarm
-
-_AWAITED_MANAGER = "a Swarm manager to be registered in Consul"  # what a node waits for
-_LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never published"
-_HINT_IF_REMOVED = (
-    "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
-)
-# The Engine's Swarm states that only an operator can resolve, each with the fix.
-_FIX_BY_SWARM_STATE = {
-    "locked": "docker swarm unlock",
-    "error": "systemctl restart docker.service; if that changes nothing, and the other managers "
-    "have a quorum: docker swarm leave --force, to join again",
-}
-_FIX_FOR_ONLY_MANAGER = (
-    "systemctl restart docker.service; if that changes nothing, restore a backup onto a new machine"
-)
 
 
 def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
@@ -577,12 +583,6 @@ def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
 
 
 # -- Certificates
-
-_DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
-# An Engine renews its certificate after 50 to 80 % of its validity (swarmkit ca/config.go), so more
-# than a year is left whenever a machine is switched off.
-CERTIFICATE_LIFE_S = 6 * 365 * DAY_S
-_EXPIRED_ERROR = "not valid after"  # swarmkit ca/certificates.go, `checkExpiry`
 
 
 def _plan_certificates(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:

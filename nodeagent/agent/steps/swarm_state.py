@@ -40,6 +40,10 @@ from nodeagent.shared.records.swarm_records import Adoption, SwarmKeys, SwarmRec
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
+# The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
+_FIRST_DEFAULT_NETWORKS = IPv4Network("10.0.0.0/16")
+_OTHER_POOLS = ("10.64.0.0/10", "10.128.0.0/10", "10.192.0.0/10", "192.168.128.0/17")
+
 
 @frozen_dataclass
 class NativeState:
@@ -256,10 +260,6 @@ def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
 
 
 # -- The address pool
-
-# The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
-_FIRST_DEFAULT_NETWORKS = IPv4Network("10.0.0.0/16")
-_OTHER_POOLS = ("10.64.0.0/10", "10.128.0.0/10", "10.192.0.0/10", "192.168.128.0/17")
 
 
 def free_pool(interfaces: Sequence[Interface]) -> str:
