@@ -115,7 +115,7 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
 
 def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
     from nodeagent.laptop import backup
-    from nodeagent.laptop.ssh.cluster import follow_verb, run_verb, say_output
+    from nodeagent.laptop.ssh.cluster import follow_command, run_command, say_output
     from nodeagent.laptop.status import find_server
 
     refuse_options(
@@ -139,12 +139,12 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
     if kind in (VOLUME, "service"):  # these take long, and can be refused in several lines
         options = {"--node": arguments.node, "--from": arguments.source, "--at": arguments.at}
         words += [f"{option}={value}" for option, value in options.items() if value]
-        return follow_verb(cluster, find_server(cluster)[0], "backup", *words)
+        return follow_command(cluster, find_server(cluster)[0], "backup", *words)
     if arguments.now:
         words.append("--now")
     if words:
         server, _ = find_server(cluster)
-        say_output(cluster, server, run_verb(cluster, server, "backup", *words))
+        say_output(cluster, server, run_command(cluster, server, "backup", *words))
         if arguments.now:
             _say_volumes(backup.read_listing_if_possible(cluster))
         return Exit.OK

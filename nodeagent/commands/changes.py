@@ -126,7 +126,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
     """Options are sent under their former names, which nodes of all releases know."""
     from nodeagent.laptop.changes import changes_of_all_nodes, changes_of_node, since_option
-    from nodeagent.laptop.ssh.cluster import run_verb, say_output
+    from nodeagent.laptop.ssh.cluster import run_command, say_output
 
     cluster = open_cluster(arguments.directory)
     if arguments.node is None:
@@ -142,14 +142,14 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
     machine = cluster.machine(arguments.node)
     if arguments.digest:
-        print(run_verb(cluster, machine, "changes", "--sketch"), end="")
+        print(run_command(cluster, machine, "changes", "--sketch"), end="")
     elif arguments.record_baseline:
-        say_output(cluster, machine, run_verb(cluster, machine, "changes", "--remember"))
+        say_output(cluster, machine, run_command(cluster, machine, "changes", "--remember"))
     elif arguments.revert:
         if not arguments.revert.is_absolute():
             raise UsageError(f"--revert needs the full path on {machine.name}, such as /etc/hosts")
         words = [f"--take-back={arguments.revert}", *since_option(arguments.since)]
-        say_output(cluster, machine, run_verb(cluster, machine, "changes", *words))
+        say_output(cluster, machine, run_command(cluster, machine, "changes", *words))
     else:
         peer_digest = read_digest(arguments.like).dump() if arguments.like else ""
         nodes = changes_of_node(cluster, machine, arguments.since, peer_digest)

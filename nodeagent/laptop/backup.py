@@ -14,7 +14,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
     RemoteCluster,
-    VerbFailed,
+    RemoteCommandFailed,
     describe_error,
     first_answer,
     query_json,
@@ -95,7 +95,7 @@ def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
             raise failures[machine]
         result = cluster.shell.call(machine.ssh, HAS_FILE, source, timeout_s=COMMAND_TIMEOUT_S)
         if result.exit_code != 0:
-            raise VerbFailed(machine, f"there is no {name}")
+            raise RemoteCommandFailed(machine, f"there is no {name}")
 
     def write_copy(machine: Target, output: BinaryIO) -> None:
         try:
@@ -104,7 +104,9 @@ def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
             failures[machine] = error
             return
         if exit_code != 0:  # cat has failed there, or ssh could not write here
-            failures[machine] = VerbFailed(machine, "the copy broke off; is the disk here full?")
+            failures[machine] = RemoteCommandFailed(
+                machine, "the copy broke off; is the disk here full?"
+            )
 
     def is_intact(sha256: str) -> bool:
         return name.endswith(backup_names.name_suffix(sha256))
@@ -113,5 +115,5 @@ def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
         machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))
         if receive_file(target, partial(write_copy, machine), is_intact):
             return target
-        failures.setdefault(machine, VerbFailed(machine, "its copy has the wrong SHA-256"))
+        failures.setdefault(machine, RemoteCommandFailed(machine, "its copy has the wrong SHA-256"))
         cluster.say(describe_error(machine, failures[machine]))

@@ -22,15 +22,15 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
     RemoteCluster,
-    VerbFailed,
+    RemoteCommandFailed,
     describe_error,
     first_answer,
     query_json,
     servers_first,
 )
 from nodeagent.laptop.status import (
-    ClusterState,
-    NodeState,
+    ClusterMember,
+    ClusterStatus,
     ask_cluster_state,
     lacks_majority,
 )
@@ -51,7 +51,6 @@ from nodeagent.shared.findings import (
     matches_any,
 )
 from nodeagent.shared.fixes import RISK_SENTENCES, Fix, Risk, loses_data, safe
-from nodeagent.shared.reports import diagnose_report
 from nodeagent.shared.reports.diagnose_report import (
     ALWAYS_SHOWN_NOTES,
     MAX_SHOWN,
@@ -62,6 +61,7 @@ from nodeagent.shared.reports.diagnose_report import (
     Terminal,
     awaited,
     count_noun,
+    finding_lines,
     judge_service,
     select_results,
 )
@@ -93,7 +93,7 @@ class ClusterReports:
     """All that the machines have answered."""
 
     by_machine: dict[Target, NodeReport | HostError]  # servers first
-    state: ClusterState  # without nodes if no machine's Consul answers
+    state: ClusterStatus  # without nodes if no machine's Consul answers
     directory: str = "CLUSTER"  # as it was typed
 
     @property
@@ -118,7 +118,7 @@ def diagnose_all(cluster: RemoteCluster, *, options: Sequence[str]) -> ClusterRe
     machines = servers_first(cluster.machines)
     reports = cluster.on_each(partial(diagnose_node, cluster, options=options), machines)
     answering = [machine for machine in machines if isinstance(reports[machine], NodeReport)]
-    state = ClusterState("")
+    state = ClusterStatus("")
     with contextlib.suppress(NoMachineAnswers):
         _, state = first_answer(partial(ask_cluster_state, cluster), answering)
     return ClusterReports(reports, state, str(cluster.directory.path))
@@ -341,7 +341,7 @@ class ClusterVerdict:
 
     reports: ClusterReports
     findings: list[ClusterFinding]  # the cause first; effects are only in their causes
-    unlisted_nodes: list[NodeState]  # the cluster has them, but they were not examined
+    unlisted_nodes: list[ClusterMember]  # the cluster has them, but they were not examined
     service: ServiceVerdict | None = None  # if one was asked about: by the node that knows most
 
     @property
@@ -514,7 +514,7 @@ def _ssh_findings(
     groups: dict[tuple[Check, Status, str], list[Target]] = {}
     for machine, error in errors.items():
         kind: tuple[Check, Status, str]
-        if isinstance(error, VerbFailed):
+        if isinstance(error, RemoteCommandFailed):
             kind = (SSH_REPORT, "fail", "SSH works, but nodeagent gives no diagnosis")
         elif is_nobody_examined:
             kind = (SSH_LOGIN, "fail", "no answer over SSH, so nothing was examined")
@@ -558,7 +558,7 @@ def _error_evidence(machine: Target, error: HostError) -> str:
     return describe_error(machine, error)
 
 
-def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: ClusterState) -> bool:
+def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: ClusterStatus) -> bool:
     """Whether other nodes miss a machine. Consul's state alone is stale without a leader."""
     node = state.node_of(machine)
     if node is not None and node.state == "missing":
@@ -567,7 +567,7 @@ def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: Clust
     return any(_observes(finding, machine, state) for finding in about_nodes)
 
 
-def _observes(finding: ClusterFinding, machine: Target, state: ClusterState) -> bool:
+def _observes(finding: ClusterFinding, machine: Target, state: ClusterStatus) -> bool:
     """Whether this is another node's finding about that machine."""
     if finding.check.id not in OBSERVED_CHECKS or finding.status == "info":
         return False
@@ -587,7 +587,7 @@ def _observes(finding: ClusterFinding, machine: Target, state: ClusterState) -> 
 
 
 def _without_effects(
-    findings: Sequence[ClusterFinding], state: ClusterState
+    findings: Sequence[ClusterFinding], state: ClusterStatus
 ) -> list[ClusterFinding]:
     """Move each effect into the first finding that can have caused it, and return the rest."""
     remaining = list(findings)
@@ -604,7 +604,7 @@ def _is_indirect(finding: ClusterFinding) -> bool:
     return finding.status == "converging" or finding.check.id in OBSERVED_CHECKS
 
 
-def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterState) -> bool:
+def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterStatus) -> bool:
     """Whether `other` is an effect of `cause`.
 
     Nodes that cannot reach each other all fail, and name each other. None of them is the cause, so
@@ -694,7 +694,7 @@ def _finding_lines(
         heading = f"{OUTCOME_LABELS['converging']} {_summary(each, max_names)}"
         return ["", *terminal.wrap_heading(heading, each.status, INDENT)] if has_heading else []
     nodes = join_first(each.names, max_names)
-    lines_of = partial(diagnose_report.finding_lines, nodes=nodes, has_heading=has_heading)
+    lines_of = partial(finding_lines, nodes=nodes, has_heading=has_heading)
     finding = each.finding
     if each.is_service_failure and each.is_from_server:  # each command says where to run it
         return lines_of(Result(each.check, each.status, finding), terminal)

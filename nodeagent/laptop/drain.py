@@ -6,8 +6,8 @@ import re
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
-from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_verb
-from nodeagent.laptop.status import ClusterState, find_server
+from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
+from nodeagent.laptop.status import ClusterStatus, find_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -36,10 +36,14 @@ def drain_node(
     words = ["drain", *options, _node_name(cluster, state, name, may_be_gone=is_back or is_forced)]
 
     here = cluster.directory.command("drain")
-    return follow_verb(cluster, server, *words, reword=lambda line: line.replace(ON_SERVER, here))
+    return follow_command(
+        cluster, server, *words, reword=lambda line: line.replace(ON_SERVER, here)
+    )
 
 
-def _node_name(cluster: RemoteCluster, state: ClusterState, name: str, *, may_be_gone: bool) -> str:
+def _node_name(
+    cluster: RemoteCluster, state: ClusterStatus, name: str, *, may_be_gone: bool
+) -> str:
     """Return the name by which the cluster knows a machine, which may have another in the list."""
     node_name = short_hostname(name)
     for machine in cluster.machines:

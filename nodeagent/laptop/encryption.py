@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.directory.directory import ClusterDirectory
-from nodeagent.laptop.ssh.cluster import RemoteCluster, relay_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, relay_command
 from nodeagent.laptop.status import find_server
 
 
@@ -29,4 +29,4 @@ def check_is_off(directory: ClusterDirectory) -> None:
 
 def wait_until_switched(cluster: RemoteCluster) -> int:
     """Print how the switch has ended, and return the exit code for that."""
-    return relay_verb(cluster, find_server(cluster)[0], "wait-for-encryption")
+    return relay_command(cluster, find_server(cluster)[0], "wait-for-encryption")

@@ -20,8 +20,8 @@ from nodeagent.core.progress import Progress
 from nodeagent.core.quantities import DAY_S
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.plan import parse_or_none
 from nodeagent.laptop.services import RemoteServices, ServicesDown
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -162,10 +162,10 @@ class Maintenance:
             self._release()
         except ServicesDown:
             if self.command != "push":  # which may go on with a rollback
-                self._say_lock_is_kept(outage.machine, may_be_drained=False)
+                self._report_kept_lock(outage.machine, may_be_drained=False)
             raise
         except (NodeagentError, OSError, KeyboardInterrupt) as error:
-            self._put_back(outage, error)
+            self._clean_up_after_error(outage, error)
             raise
         if is_leaving:
             self.services.wait(awaited, context, self.timeout_s)
@@ -241,7 +241,7 @@ class Maintenance:
         """A node whose own restart or update is stuck may need this very command."""
         if holder.purpose != UPDATE:
             return not holder.is_command and holder.node != outage.node
-        specs = [push_plan.parse_or_none(self.states[each].spec) for each in self._servers]
+        specs = [parse_or_none(self.states[each].spec) for each in self._servers]
         has_updates = any(spec and spec.updates.window is not None for spec in specs)
         return has_updates and not (holder.node == outage.node and holder.details)
 
@@ -353,7 +353,7 @@ class Maintenance:
         if result.exit_code != 0:
             raise HostError("end the drain of", machine.name, failure_cause(result))
 
-    def _put_back(self, outage: Outage, error: BaseException) -> None:
+    def _clean_up_after_error(self, outage: Outage, error: BaseException) -> None:
         """End the drain and release the lock, unless the node may be on its way down, or broken."""
         machine, has_acted = outage.machine, self._phase == "acted"
         if not self._session and not self._is_leaderless:
@@ -367,9 +367,9 @@ class Maintenance:
                     self._record_awaited(outage, self._earlier_ids)
                 self._release()
                 return
-        self._say_lock_is_kept(machine, may_be_drained=outage.drain != "none")
+        self._report_kept_lock(machine, may_be_drained=outage.drain != "none")
 
-    def _say_lock_is_kept(self, machine: Target, *, may_be_drained: bool) -> None:
+    def _report_kept_lock(self, machine: Target, *, may_be_drained: bool) -> None:
         drained = "may be drained, and " if may_be_drained else ""
         self.cluster.say(
             f"{machine.name}: {drained}keeps the maintenance lock until you run this again, "

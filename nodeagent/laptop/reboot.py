@@ -18,7 +18,7 @@ from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import RECORD_LIFETIME_S, Maintenance, Outage
-from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
@@ -58,7 +58,7 @@ def run(cluster: RemoteCluster, request: RebootRequest) -> Exit:
     where one does not come back. No further node is rebooted then.
     """
     machines = list(dict.fromkeys(map(cluster.machine, request.names))) or list(cluster.machines)
-    with push_lock.hold(cluster, is_plan=request.is_plan) as lock:
+    with hold_lock(cluster, is_plan=request.is_plan) as lock:
         states = _read_states(cluster, machines)
         maintenance = Maintenance(
             cluster, lock, "reboot", states, request.timeout_s, request.is_forced
@@ -177,7 +177,9 @@ def _reboot(maintenance: Maintenance, outage: Outage, reboots: _Reboots) -> None
     for status in maintenance.watch_status(machine, may_reboot=False):
         if status.state == "ready":
             return
-    raise _not_back(cluster, machine, f"it is not ready after {timeout_s:g} s: {status.message}")
+    raise _not_back_error(
+        cluster, machine, f"it is not ready after {timeout_s:g} s: {status.message}"
+    )
 
 
 def _boot_id(cluster: RemoteCluster, machine: Target) -> str:
@@ -198,9 +200,9 @@ def _wait_for_other_boot(
         if waited_s >= USUAL_BOOT_S and problem != shown:
             shown = problem
             cluster.say(Progress.of(machine.name, f"wait for its boot: {problem}"))
-    raise _not_back(cluster, machine, f"after {timeout_s:g} s, {problem}")
+    raise _not_back_error(cluster, machine, f"after {timeout_s:g} s, {problem}")
 
 
-def _not_back(cluster: RemoteCluster, machine: Target, problem: str) -> RefusedError:
+def _not_back_error(cluster: RemoteCluster, machine: Target, problem: str) -> RefusedError:
     diagnose = cluster.directory.command("diagnose")
     return RefusedError(f"{machine.name} is not back from its reboot: {problem}; see {diagnose}")

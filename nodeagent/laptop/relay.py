@@ -16,7 +16,7 @@ from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     describe_error,
     may_have_begun,
-    run_verb,
+    run_command,
 )
 from nodeagent.machine.process.command_output import copy_output, open_input, receive_file
 
@@ -66,7 +66,7 @@ def run_on_each(
 ) -> int:
     """Print each machine's new state or its error; return 0 only if there was no error."""
     exit_code: int = Exit.OK
-    answers = cluster.on_each(lambda machine: run_verb(cluster, machine, *words), machines)
+    answers = cluster.on_each(lambda machine: run_command(cluster, machine, *words), machines)
     for machine, answer in answers.items():
         if isinstance(answer, HostError):
             cluster.say(describe_error(machine, answer))

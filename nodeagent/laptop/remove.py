@@ -19,13 +19,12 @@ from nodeagent.laptop import disruption, lost_node, volumes
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import Maintenance, Outage
-from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, run_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, run_command
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import find_server, listed_servers
@@ -68,7 +67,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         return
     machine = cluster.machine(request.name)
     destroyed = [machine] if request.is_destroyed else []
-    own_lock = push_lock.hold(cluster, destroyed, is_plan=request.is_plan)
+    own_lock = hold_lock(cluster, destroyed, is_plan=request.is_plan)
     with contextlib.nullcontext(held) if held else own_lock as lock:
         answers = node_state.read_states(cluster, cluster.machines)
         _check_answers(cluster, machine, answers, is_destroyed=request.is_destroyed)
@@ -97,7 +96,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
     the node is gone, and only if that costs no quorum.
     """
     cluster = pusher.cluster
-    with push_lock.hold(cluster, is_plan=request.is_plan) as lock:
+    with hold_lock(cluster, is_plan=request.is_plan) as lock:
         lost = lost_node.confirm_down(cluster, request.name)
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
         for line in (
@@ -111,7 +110,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         server, _ = find_server(cluster)
         key = keys_of(cluster.directory.cluster_name()).leaving(lost.name)
         lock.confirm()
-        run_verb(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
+        run_command(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
     for _ in polling.attempts(
         cluster.clock, interval_s=lost_node.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
     ):

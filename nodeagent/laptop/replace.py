@@ -17,11 +17,10 @@ from nodeagent.laptop import volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.lost_node import LostNode, confirm_down
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, run_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.model import short_hostname
@@ -48,7 +47,7 @@ def replace_machine(pusher: Pusher, request: ReplaceRequest) -> None:
     old = cluster.find_machine(new.name)
     _check_against_list(cluster, old, new)
     facts = _inspect(cluster, new, waits=not request.is_plan)
-    with push_lock.hold(cluster, [old] if old else [], is_plan=request.is_plan) as lock:
+    with hold_lock(cluster, [old] if old else [], is_plan=request.is_plan) as lock:
         if facts is not None and facts.is_node:
             cluster.say(f"{new.name}: is a node already")
             request.add(lock, lambda: None)
@@ -175,8 +174,8 @@ def _release_name(cluster: RemoteCluster, server: Target, new: Target) -> None:
         return
     name = short_hostname(new.name)
     try:
-        run_verb(cluster, server, "secrets", "forget", name)
-    except VerbFailed as error:
+        run_command(cluster, server, "secrets", "forget", name)
+    except RemoteCommandFailed as error:
         if error.exit_code != Exit.USAGE:  # it has none any more, or the cluster has no security
             raise
     else:

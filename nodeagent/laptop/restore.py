@@ -32,7 +32,12 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, NoMachineAnswers, RemoteCluster, follow_verb
+from nodeagent.laptop.ssh.cluster import (
+    RUN_NODEAGENT,
+    NoMachineAnswers,
+    RemoteCluster,
+    follow_command,
+)
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
@@ -67,7 +72,7 @@ def relay(
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_verb(cluster, server, verb, *options, *words, stdin=answers)
+    exit_code = follow_command(cluster, server, verb, *options, *words, stdin=answers)
     if exit_code == Exit.USAGE:
         known = cluster.shell.call(
             server.ssh, RUN_NODEAGENT, "help", verb, timeout_s=COMMAND_TIMEOUT_S

@@ -11,12 +11,11 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, first_answer
+from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, first_answer
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import listed_servers
 from nodeagent.machine import polling
-from nodeagent.shared import service_state
-from nodeagent.shared.service_state import ServiceState, SwarmListing
+from nodeagent.shared.service_state import ServiceState, SwarmListing, wait_until_up
 
 PATIENCE_S = 45.0  # for services that keep failing, where nothing is left that could help them
 ELECTION_TIMEOUT_S = 120.0  # for a server to list the services again
@@ -38,7 +37,9 @@ def find_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing]:
     def ask(server: Target) -> SwarmListing:
         report = node_state.read_swarm(cluster, server)
         if not report.nodes:
-            raise VerbFailed(server, "its Docker Engine is no manager of a Swarm that has a leader")
+            raise RemoteCommandFailed(
+                server, "its Docker Engine is no manager of a Swarm that has a leader"
+            )
         return report.listing
 
     return first_answer(ask, listed_servers(cluster))
@@ -81,7 +82,7 @@ class RemoteServices:
             has_waited = True
             cluster.say(Progress.of("services", f"wait for {names}"))
 
-        left = service_state.wait_until_up(
+        left = wait_until_up(
             self.read, ids, cluster.clock, report, timeout_s=timeout_s, patience_s=patience_s
         )
         if left:

@@ -8,15 +8,15 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import Annotated, Any, Literal
 
-from nodeagent.core import json_records, wrap_text
+from nodeagent.core import json_records
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.wrap_text import wrap_paragraph
+from nodeagent.core.wrap_text import fix_columns, wrap_paragraph
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
     RemoteCluster,
-    VerbFailed,
+    RemoteCommandFailed,
     first_answer,
     query_json,
     servers_first,
@@ -30,7 +30,7 @@ TIMEOUT_S = 25.0  # ssh connects within 10 s, and `status` has ten requests of 1
 
 
 @frozen_dataclass(kw_only=True)
-class NodeState:
+class ClusterMember:
     """A node as Consul knows it."""
 
     name: str
@@ -78,11 +78,11 @@ class _MaintenanceState:
 
 
 @frozen_dataclass
-class ClusterState:
+class ClusterStatus:
     """What `status --cluster --json` prints: docs/cluster.schema.json."""
 
     message: Annotated[str, json_records.Key("sentence")]
-    nodes: tuple[NodeState, ...] = ()
+    nodes: tuple[ClusterMember, ...] = ()
     services: tuple[_ServiceState, ...] = ()
     backups: _BackupsState | None = None
     encryption: Phase | None = None
@@ -91,37 +91,37 @@ class ClusterState:
     heartbeat: _HeartbeatState | None = None
     maintenance: _MaintenanceState | None = None
 
-    def node_of(self, machine: Target) -> NodeState | None:
+    def node_of(self, machine: Target) -> ClusterMember | None:
         """Return a listed machine's node. Its host name need not be its name in the list."""
         by_name = self._nodes_by_name.get(short_hostname(machine.name))
         return by_name or self._nodes_by_address.get(machine.address)
 
-    def unlisted(self, machines: Iterable[Target]) -> list[NodeState]:
+    def unlisted(self, machines: Iterable[Target]) -> list[ClusterMember]:
         """Return the nodes that are none of these machines."""
         listed = {self.node_of(machine) for machine in machines}
         return [node for node in self.nodes if node not in listed]
 
     @cached_property
-    def _nodes_by_name(self) -> dict[str, NodeState]:
+    def _nodes_by_name(self) -> dict[str, ClusterMember]:
         return {node.name: node for node in self.nodes}
 
     @cached_property
-    def _nodes_by_address(self) -> dict[str, NodeState]:
+    def _nodes_by_address(self) -> dict[str, ClusterMember]:
         """A machine that was renamed is there twice for a while, once as missing."""
         missing_first = sorted(self.nodes, key=lambda node: node.state != "missing")
         return {node.address: node for node in missing_first}
 
 
-def ask_cluster_state(cluster: RemoteCluster, machine: Target) -> ClusterState:
+def ask_cluster_state(cluster: RemoteCluster, machine: Target) -> ClusterStatus:
     """Return the cluster as a machine sees it; raises HostError also if its Consul is down."""
-    parse = partial(json_records.from_json, ClusterState)
+    parse = partial(json_records.from_json, ClusterStatus)
     state = query_json(cluster, machine, ("status", "--cluster"), parse, timeout_s=TIMEOUT_S)
     if not state.nodes:
-        raise VerbFailed(machine, state.message)
+        raise RemoteCommandFailed(machine, state.message)
     return state
 
 
-def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterState]:
+def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterStatus]:
     """Return a server to run a command on, and the cluster as it sees it.
 
     Its Consul answers. It is paused only if no other one is ready, because a paused server refuses
@@ -164,7 +164,7 @@ def listed_servers(cluster: RemoteCluster) -> list[Target]:
     return cluster.servers
 
 
-def _has_state(state: ClusterState, machine: Target, state_name: str) -> bool:
+def _has_state(state: ClusterStatus, machine: Target, state_name: str) -> bool:
     node = state.node_of(machine)
     return node is not None and node.state == state_name
 
@@ -183,7 +183,7 @@ class ClusterStatusReader:
             machine, state = first_answer(partial(ask_cluster_state, self._cluster), self._machines)
         except NoMachineAnswers as error:
             self._error = error
-            state = ClusterState(f"{error.cause}: {'; '.join(error.lines)}")
+            state = ClusterStatus(f"{error.cause}: {'; '.join(error.lines)}")
         else:
             self._error = None
             self._machines.sort(key=lambda each: (each != machine, each.role != "server"))
@@ -193,14 +193,14 @@ class ClusterStatusReader:
                 state = replace(state, message=f"{state.message}; {source}")
         return {"schema_version": SCHEMA_VERSION, **json_records.to_json(state)}
 
-    def _with_unknown_machines(self, state: ClusterState) -> ClusterState:
+    def _with_unknown_machines(self, state: ClusterStatus) -> ClusterStatus:
         """Add the listed machines that the cluster does not know, as missing nodes."""
         unknown = [machine for machine in self._cluster.machines if state.node_of(machine) is None]
         if not unknown:
             return state
         message = f"listed in {self._cluster.directory.machines_file}, but not in the cluster"
         nodes = [
-            NodeState(
+            ClusterMember(
                 name=each.name,
                 address=each.address,
                 role=each.role,
@@ -221,7 +221,7 @@ class ClusterStatusReader:
             for line in self._error.lines:
                 lines += [f"  {part}" for part in wrap_paragraph(line, columns - 2)]
             answering = [
-                each for each, e in self._error.errors.items() if isinstance(e, VerbFailed)
+                each for each, e in self._error.errors.items() if isinstance(e, RemoteCommandFailed)
             ]
             if answering and lacks_majority(self._cluster.machines, answering):
                 lines += wrap_paragraph(cluster_status.RECOVER_ADVICE.format(recover), columns)
@@ -278,7 +278,7 @@ class NodeStatusReader:
         text = status_text(
             status,
             columns,
-            fix_columns=wrap_text.fix_columns(),
+            fix_columns=fix_columns(),
             with_all_steps=self._with_all_steps,
         )
         if status is not None and status["state"] == "ready" and status["is_running"]:

@@ -19,8 +19,7 @@ from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
@@ -53,7 +52,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
     directory = cluster.directory
     left_out = [cluster.machine(name) for name in request.left_out]
     is_plan = request.is_plan or not (request.is_confirmed or can_ask())
-    with push_lock.hold(cluster, left_out, is_plan=is_plan) as lock:
+    with hold_lock(cluster, left_out, is_plan=is_plan) as lock:
         states = node_state.read_required_states(cluster, request.left_out)
         nodes = {machine: state for machine, state in states.items() if state.is_installed}
         if not nodes:

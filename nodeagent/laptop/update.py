@@ -10,9 +10,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
-    VerbFailed,
+    RemoteCommandFailed,
     query_json,
-    run_verb,
+    run_command,
 )
 from nodeagent.laptop.status import find_server
 from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
@@ -46,7 +46,7 @@ def read(cluster: RemoteCluster) -> UpdateList:
     parse = partial(json_records.from_json, _JsonList)
     try:
         listed = query_json(cluster, server, ("update",), parse, timeout_s=TIMEOUT_S)
-    except VerbFailed as error:
+    except RemoteCommandFailed as error:
         if error.exit_code != Exit.BLOCKED:
             raise
         file = cluster.directory.cluster_yaml().path
@@ -78,10 +78,10 @@ def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
     server, _ = find_server(cluster)
     disruption.check(cluster, [(each, "drain") for each in cluster.machines], is_forced=is_forced)
     try:
-        run_verb(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
-    except VerbFailed as error:
+        run_command(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
+    except RemoteCommandFailed as error:
         if not is_forced or error.exit_code != Exit.USAGE:
             raise
-        run_verb(cluster, server, "update", "--now")  # an earlier release, which needs no flag
+        run_command(cluster, server, "update", "--now")  # an earlier release, which needs no flag
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
     cluster.say(f"to follow them: {cluster.directory.command('status', '--watch')}")

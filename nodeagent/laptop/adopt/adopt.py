@@ -15,12 +15,12 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
-from nodeagent.laptop import encryption, user_data
+from nodeagent.laptop import encryption
 from nodeagent.laptop.adopt.survey import (
     INSPECT_SCRIPT,
     AdoptionCandidate,
+    AdoptionSurvey,
     SwarmMachineFacts,
-    SwarmSurvey,
     default_cluster,
     parse_facts,
 )
@@ -34,7 +34,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
 from nodeagent.laptop.ssh.probe import Probe, agent_ports
-from nodeagent.laptop.user_data import StagedFile
+from nodeagent.laptop.user_data import StagedFile, with_setting
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared import swarm_nodes
@@ -67,7 +67,9 @@ class Adopter:
 
     # -- inspection
 
-    def survey(self, given_targets: Sequence[Target], *, finds_others: bool = True) -> SwarmSurvey:
+    def survey(
+        self, given_targets: Sequence[Target], *, finds_others: bool = True
+    ) -> AdoptionSurvey:
         """Inspect these machines and, if it `finds_others`, all that their Swarm lists.
 
         The others are reached at their Swarm addresses, with the user name of the first machine.
@@ -111,7 +113,7 @@ class Adopter:
             _make_candidate(*by_id[node.id], node) for node in manager.nodes if node.id in by_id
         ]
         members.sort(key=lambda member: (not member.is_server, member.name))
-        return SwarmSurvey(manager, members, left_out)
+        return AdoptionSurvey(manager, members, left_out)
 
     def _inspect(self, target: Target) -> SwarmMachineFacts | LoginError:
         # The address may come from a manager, which can report anything.
@@ -125,7 +127,7 @@ class Adopter:
     # -- adoption
 
     def adopt(
-        self, survey: SwarmSurvey, find_program: Callable[[str], Path], *, is_plan: bool
+        self, survey: AdoptionSurvey, find_program: Callable[[str], Path], *, is_plan: bool
     ) -> None:
         """Report the findings and the plan, and carry it out unless `is_plan`.
 
@@ -178,7 +180,7 @@ class Adopter:
         new_nodes = [node for node in nodes if node.name not in names]
         self.ssh.directory.write_machines([*listed, *new_nodes])
 
-    def _new_cluster(self, survey: SwarmSurvey, request: BootstrapRequest) -> Cluster:
+    def _new_cluster(self, survey: AdoptionSurvey, request: BootstrapRequest) -> Cluster:
         """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
         defaults = default_cluster(survey, self.name)
         cluster = self.ssh.new_settings(request).complete(defaults)
@@ -193,7 +195,7 @@ class Adopter:
         self._check_ports(survey, cluster)
         return cluster
 
-    def _check_ports(self, survey: SwarmSurvey, cluster: Cluster) -> None:
+    def _check_ports(self, survey: AdoptionSurvey, cluster: Cluster) -> None:
         """Raise RefusedError where Consul could not listen, or the nodes would not reach it."""
         for member in survey.new_members:
             if not member.facts.is_node:
@@ -214,13 +216,13 @@ class Adopter:
 
     # -- after the adoption
 
-    def apply_options(self, survey: SwarmSurvey) -> None:
+    def apply_options(self, survey: AdoptionSurvey) -> None:
         """Apply the spec's options to the adopted nodes, one node at a time."""
         for member in self._adopted_members(survey):
             self._run_on_member(member, "give it its options", "nodeagent adopt --options")
         self.print_paragraph(survey.describe_applied_options())
 
-    def ask_and_undo_adoption(self, survey: SwarmSurvey, *, is_confirmed: bool) -> None:
+    def ask_and_undo_adoption(self, survey: AdoptionSurvey, *, is_confirmed: bool) -> None:
         names = ", ".join(member.name for member in survey.members if member.facts.is_adopted)
         if names:
             question = f"Remove nodeagent, Consul's data and the backups from {names}?"
@@ -228,7 +230,7 @@ class Adopter:
         self.undo_adoption(survey)
         self.print_paragraph(survey.describe_removal())
 
-    def undo_adoption(self, survey: SwarmSurvey) -> None:
+    def undo_adoption(self, survey: AdoptionSurvey) -> None:
         """Restore every node's original options while the cluster runs, then remove nodeagent."""
         installed_names = [each.name for each in survey.members if each.facts.is_installed]
         others = set(installed_names) - {member.name for member in self._adopted_members(survey)}
@@ -251,7 +253,7 @@ class Adopter:
             if not member.facts.is_adopted:
                 ssh.shell.run(member.target.ssh, _REMOVE_UPLOAD_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
 
-    def _adopted_members(self, survey: SwarmSurvey) -> list[AdoptionCandidate]:
+    def _adopted_members(self, survey: AdoptionSurvey) -> list[AdoptionCandidate]:
         """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
         members = [each for each in survey.members if each.facts.is_adopted]
         return sorted(members, key=lambda each: (each.is_server, each.swarm_node.is_leader))
@@ -306,17 +308,17 @@ def _make_candidate(
 
 
 def _files_to_install(
-    survey: SwarmSurvey, member: AdoptionCandidate, staged: Sequence[StagedFile]
+    survey: AdoptionSurvey, member: AdoptionCandidate, staged: Sequence[StagedFile]
 ) -> list[StagedFile]:
     """Return the files for a new machine, with its adoption record first."""
     address = member.target.address
     record = Adoption(member.swarm_node.id, address).dump()
     if not _is_address_unambiguous(survey, member):
-        staged = user_data.with_setting(staged, "address", address)
+        staged = with_setting(staged, "address", address)
     return [StagedFile(str(paths.ADOPTED), 0o600, record), *staged]
 
 
-def _is_address_unambiguous(survey: SwarmSurvey, member: AdoptionCandidate) -> bool:
+def _is_address_unambiguous(survey: AdoptionSurvey, member: AdoptionCandidate) -> bool:
     """Whether the cluster's network selects exactly one of this machine's addresses."""
     networks = Counter(member.facts.addresses.values())
     return survey.is_in_one_network and networks[member.facts.addresses[member.target.address]] == 1

@@ -15,7 +15,6 @@ from nodeagent.core import json_text, port_numbers
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.laptop.adopt import on_node
 from nodeagent.laptop.bootstrap.preflight import CONSUL_PORTS
 from nodeagent.laptop.machines.machine_list import Target
@@ -83,7 +82,7 @@ class AdoptionCandidate:
 
 
 @frozen_dataclass
-class SwarmSurvey:
+class AdoptionSurvey:
     """The Swarm as one of its managers reports it, and the machines that were inspected."""
 
     manager: SwarmMachineFacts
@@ -233,7 +232,7 @@ def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
     )
 
 
-def default_cluster(survey: SwarmSurvey, name: str) -> Cluster:
+def default_cluster(survey: AdoptionSurvey, name: str) -> Cluster:
     """Return a cluster file for these machines; raises RefusedError if no ports are free."""
     used_ports = {port for member in survey.new_members for port in member.facts.ports}
     free_offsets = [
@@ -315,6 +314,6 @@ def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
     except ValueError:
         return "its daemon.json cannot be read"
     record = daemon_json.EngineOptionsRecord.parse(None)
-    merged = daemon_json.merge(cluster.engine, (DNS_ADDRESS,), present, record, {}, {})
+    merged = daemon_json.merge(cluster.engine, (port_numbers.DNS_ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

@@ -18,9 +18,13 @@ from functools import cached_property, partial
 from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
-from nodeagent.laptop import user_data as laptop_user_data
-from nodeagent.laptop.bootstrap import machine_facts, preflight, start_over
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, check_owners_address
+from nodeagent.laptop.bootstrap import preflight, start_over
+from nodeagent.laptop.bootstrap.machine_facts import (
+    FactsByName,
+    MachineFacts,
+    check_owners_address,
+    with_address,
+)
 from nodeagent.laptop.bootstrap.network_checks import (
     check_ports,
     probe_ports,
@@ -36,14 +40,14 @@ from nodeagent.laptop.directory.directory import ClusterDirectory, StrictCheck
 from nodeagent.laptop.directory.records import as_listed, not_among, servers_among
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import plan
 from nodeagent.laptop.push.lock import PushLock
-from nodeagent.laptop.push.plan import PLAN_ENDING
+from nodeagent.laptop.push.plan import PLAN_ENDING, for_new_node
 from nodeagent.laptop.push.push import Pusher
-from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
 from nodeagent.laptop.ssh.installer import NotReady, SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server
+from nodeagent.laptop.user_data import parse_files
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.shared.reports import port_access
@@ -71,7 +75,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         server, _ = find_server(cluster)
         # A release from before the verb `restore` has no options here.
         options = [] if str(directory.path) == request.name else [f"--directory={directory.path}"]
-        exit_code = follow_verb(cluster, server, "wait-for-volumes", *options) or exit_code
+        exit_code = follow_command(cluster, server, "wait-for-volumes", *options) or exit_code
         if exit_code:  # its way on is to be the last thing on the screen
             return exit_code
     if request.source is not None and directory.is_rehearsal():
@@ -116,7 +120,7 @@ class Bootstrap:
 
     @cached_property
     def installer(self) -> SshInstaller:
-        reword = partial(plan.for_new_node, self.directory)
+        reword = partial(for_new_node, self.directory)
         return SshInstaller(self.shell, self.clock, self.say, reword)
 
     @cached_property
@@ -233,7 +237,7 @@ class Bootstrap:
         except NotReady as error:
             facts = self.installer.inspect_reachable(request.targets)
             if self._can_start_over(request, request.targets, facts):
-                raise start_over.with_way_on(error, self.directory) from None
+                raise start_over.with_advice(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
                 error.followed_by([f"After that edit, run: {self.directory.command('push')}"])
             raise
@@ -359,7 +363,7 @@ class Bootstrap:
         self, targets: Sequence[Target], facts: FactsByName, spec_address: str
     ) -> list[Target]:
         """Return new machines with their cluster addresses; raises RefusedError."""
-        located = [machine_facts.with_address(t, facts[t.name], spec_address) for t in targets]
+        located = [with_address(t, facts[t.name], spec_address) for t in targets]
         cluster_yaml = self.directory.cluster_yaml()
         # Once there is a list of machines, the `address` in the file may be one that we chose.
         is_owners = spec_address == cluster_yaml.address and not self.directory.machines()
@@ -383,7 +387,7 @@ class Bootstrap:
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
         user_data = renewal.renew_user_data(self.directory, self.installer, server, self.pki)
-        node_yaml = laptop_user_data.parse_files(user_data)[0].text
+        node_yaml = parse_files(user_data)[0].text
         node = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
         self.say(f"ports: {port_access.describe_access(node.ports)}")
         return node

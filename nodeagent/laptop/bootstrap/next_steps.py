@@ -29,5 +29,5 @@ def print_docker_context(name: str, login: Login, say: Callable[[str], None]) ->
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
         say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
     say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
-    verb = "create" if context.context_host(name) is None else "update"
-    say(f"  docker context {verb} {name} --docker host={login.url}")
+    action = "create" if context.context_host(name) is None else "update"
+    say(f"  docker context {action} {name} --docker host={login.url}")

@@ -12,9 +12,8 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import user_data as laptop_user_data
-from nodeagent.laptop.bootstrap import machine_facts, preflight
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
+from nodeagent.laptop.bootstrap import preflight
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, resolve_address
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.bootstrap.settings import Sections, baked_sections
 from nodeagent.laptop.directory import renewal
@@ -25,7 +24,7 @@ from nodeagent.laptop.directory.records import not_among, servers_among
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.user_data import StagedFile, with_setting
+from nodeagent.laptop.user_data import StagedFile, secrets_text, staged_files, with_setting
 from nodeagent.machine.protocols import Clock, Pki, Web
 from nodeagent.spec import cluster_secrets, editing, spec
 from nodeagent.spec.keys import Agent, Cluster, Restore
@@ -94,8 +93,8 @@ class NodeFiles:
             secrets_json = None
             if keys is not None:
                 now = self.clock.now()
-                secrets_json = laptop_user_data.secrets_text(cluster, role, keys, self.pki, now)
-            staged[role] = laptop_user_data.staged_files(cluster, role, secrets_json)
+                secrets_json = secrets_text(cluster, role, keys, self.pki, now)
+            staged[role] = staged_files(cluster, role, secrets_json)
         return staged
 
     def with_new_server_count(
@@ -117,7 +116,7 @@ class NodeFiles:
         for target in targets:
             own_yaml = self.directory.node_yaml(facts[target.name].hostname)
             files[target.name] = _with_own_settings(staged[target.role], own_yaml)
-            if machine_facts.resolve_address(cluster.address, facts[target.name]) != target.address:
+            if resolve_address(cluster.address, facts[target.name]) != target.address:
                 files[target.name] = with_setting(files[target.name], "address", target.address)
                 self.say(
                     f"{target.name}: gets `address: {target.address}`, which the cluster's "

@@ -217,12 +217,14 @@ def check_wireguard(
 
 def why_cannot_encrypt(targets: Sequence[Target], facts: FactsByName) -> str:
     lacks = (
-        f"{each.name} {lack}" for each in targets if (lack := _lack_for_wireguard(facts[each.name]))
+        f"{each.name} {lack}"
+        for each in targets
+        if (lack := _missing_for_wireguard(facts[each.name]))
     )
     return next(lacks, "")
 
 
-def _lack_for_wireguard(machine: MachineFacts) -> str:
+def _missing_for_wireguard(machine: MachineFacts) -> str:
     if not machine.has_wireguard:
         return "has no WireGuard in its kernel"
     if machine.linux < MIN_LINUX_FOR_CLOSED_PORTS:

@@ -8,8 +8,7 @@ from typing import Any
 
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, common_address, resolve_address
 from nodeagent.laptop.bootstrap.network_checks import can_close
 from nodeagent.laptop.bootstrap.preflight import why_cannot_encrypt
 from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, StrictCheck
@@ -40,8 +39,7 @@ class NewClusterSettings:
         detected = _new_cluster(self.name, targets, facts)
         cluster = self.complete(detected, baked_sections(targets, facts))
         is_selected = (
-            machine_facts.resolve_address(cluster.address, facts[each.name]) == each.address
-            for each in targets
+            resolve_address(cluster.address, facts[each.name]) == each.address for each in targets
         )
         if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
             cluster = replace(cluster, address=detected.address)
@@ -103,7 +101,7 @@ def _new_cluster(name: str, targets: Sequence[Target], facts: FactsByName) -> Cl
     return Cluster(
         cluster=name,
         servers=len(servers),
-        address=machine_facts.common_address(targets, facts),
+        address=common_address(targets, facts),
         join=servers,
         consul=Consul(image=NEW_CONSUL_IMAGE),
     )

@@ -11,8 +11,12 @@ from collections.abc import Iterator, Sequence
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.progress import Progress
-from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
+from nodeagent.laptop.bootstrap.machine_facts import (
+    FactsByName,
+    MachineFacts,
+    resolve_address,
+    top_level_value,
+)
 from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
 from nodeagent.laptop.directory.records import not_among
 from nodeagent.laptop.machines.machine_list import Target
@@ -44,10 +48,10 @@ def is_possible(directory: ClusterDirectory, targets: Sequence[Target], facts: F
     listed = directory.machines()
     if not listed or not_among(listed, targets) or not directory.cluster_yaml().text.strip():
         return False
-    return all(each.name in facts and _has_nothing(facts[each.name]) for each in targets)
+    return all(each.name in facts and _has_no_cluster_data(facts[each.name]) for each in targets)
 
 
-def _has_nothing(machine: MachineFacts) -> bool:
+def _has_no_cluster_data(machine: MachineFacts) -> bool:
     if not machine.is_node:
         return True
     is_restored = "restore" in (each.partition(":")[0] for each in machine.spec.splitlines())
@@ -74,7 +78,7 @@ def changed_settings(
             # A node has its own address where the cluster's `address` did not single that out.
             if key[0] != "agent" and not (key[0] == "address" and IPV4.fullmatch(node.address))
         }
-        address = machine_facts.resolve_address(node.address, machine)
+        address = resolve_address(node.address, machine)
         if target.has_separate_address and target.address != address:
             changed.add("address")
     return sorted(changed)
@@ -101,7 +105,7 @@ def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
     are_unused = False
     try:
         tell_agents("stop")
-        are_unused = all(map(_has_nothing, installer.inspect_all(nodes).values()))
+        are_unused = all(map(_has_no_cluster_data, installer.inspect_all(nodes).values()))
     finally:
         if not are_unused:
             tell_agents("start")
@@ -110,7 +114,7 @@ def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
     return are_unused
 
 
-def with_way_on(error: NotReady, directory: ClusterDirectory) -> NotReady:
+def with_advice(error: NotReady, directory: ClusterDirectory) -> NotReady:
     """Return the error of a cluster that can start over, with what to edit for that."""
     cluster_yaml = directory.cluster_yaml()
     lines = [
@@ -118,11 +122,11 @@ def with_way_on(error: NotReady, directory: ClusterDirectory) -> NotReady:
         "again: all machines then start over with it."
     ]
     if error.status.step == "consul":
-        lines += _other_images(cluster_yaml.parse({}).consul)
+        lines += _image_advice(cluster_yaml.parse({}).consul)
     return error.followed_by(lines)
 
 
-def _other_images(consul: Consul) -> Iterator[str]:
+def _image_advice(consul: Consul) -> Iterator[str]:
     """Yield the lines to write for Consul from a mirror, and for a version that is known to run."""
     if consul.archive:
         return

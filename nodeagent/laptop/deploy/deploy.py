@@ -18,7 +18,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import versions
 from nodeagent.laptop.deploy.pins import Pins
-from nodeagent.laptop.deploy.rollout import Outcome, Rollout, stalled_services
+from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout, stalled_services
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.versions import StoredFiles, Version
 from nodeagent.laptop.machines.machine_list import Target
@@ -195,7 +195,7 @@ class _Deployment:
         cluster, timeout_s = self.cluster, self.request.timeout_s
         names = [service.name for service in self.stack.services.values()]
         ended = {task.id for task in self.before.tasks if task.has_ended}
-        rollout = Rollout(names, ended, cluster.say)
+        rollout = StackRollout(names, ended, cluster.say)
         read = RemoteServices(cluster, self._servers).read
         for listing, states, waited_s in service_state.watch(read, cluster.clock, timeout_s):
             rollout.update(listing, states, waited_s)
@@ -215,7 +215,7 @@ class _Deployment:
             "\n".join([title, *lines, "To wait longer, deploy again with --timeout S."])
         )
 
-    def _explain(self, culprits: Sequence[Outcome]) -> None:
+    def _explain(self, culprits: Sequence[ServiceOutcome]) -> None:
         cluster = self.cluster
         with contextlib.suppress(HostError):
             self.request.explain(self.stack.name if culprits[1:] else culprits[0].name)

@@ -14,10 +14,9 @@ from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
-from nodeagent.shared.volume_locations import Locations, label_command
+from nodeagent.shared.volume_locations import Locations, find_problems, label_command
 
 
 @dataclass
@@ -72,7 +71,7 @@ class Pins:
             hint = (
                 f"choose the copy to keep; see {self.directory.command('diagnose', service.name)}"
             )
-            for problem in volume_locations.find_problems(locations, str(self.directory.path)):
+            for problem in find_problems(locations, str(self.directory.path)):
                 if problem.service == service.name and problem.is_fault:
                     self._refuse(service, problem.message, hint)
 

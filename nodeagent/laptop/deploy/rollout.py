@@ -20,7 +20,7 @@ EXITED_PATIENCE_S = 30.0
 
 
 @frozen_dataclass
-class Outcome:
+class ServiceOutcome:
     """`troubled`: it may still recover. `task` is the one that has failed last."""
 
     name: str
@@ -30,22 +30,22 @@ class Outcome:
 
 
 @dataclass
-class Rollout:
+class StackRollout:
     """Judges one listing after another, and reports each service's progress when it changes."""
 
     names: Collection[str]
     earlier_tasks: Collection[str]  # the ids of those that had ended before the deployment
     say: Callable[[str], None]
-    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    outcomes: dict[str, ServiceOutcome] = field(default_factory=dict)
     _deployed: dict[str, JsonObject] = field(default_factory=dict)  # each container's spec
     _troubled_since_s: dict[str, float] = field(default_factory=dict)
 
     @property
-    def failed(self) -> list[Outcome]:
+    def failed(self) -> list[ServiceOutcome]:
         return [each for each in self.outcomes.values() if each.state == "failed"]
 
     @property
-    def unfinished(self) -> list[Outcome]:
+    def unfinished(self) -> list[ServiceOutcome]:
         return [each for each in self.outcomes.values() if each.state != "done"]
 
     def update(self, listing: SwarmListing, states: dict[str, ServiceState], now_s: float) -> None:
@@ -55,7 +55,7 @@ class Rollout:
         for name in self.names:
             service = services.get(name)
             if service is None:
-                outcomes.append(Outcome(name, "failed", "it has been removed"))
+                outcomes.append(ServiceOutcome(name, "failed", "it has been removed"))
                 continue
             tasks = [task for task in listing.tasks if task.service_id == service.id]
             outcome = self._judge(service, tasks, states.get(service.id))
@@ -63,7 +63,7 @@ class Rollout:
             # A pending task may need the port or the memory of one that is stopping.
             is_pending = outcome.state == "troubled" and outcome.task is None
             if (outcome.state == "done" or is_pending) and ready & {t.node_id for t in stopping}:
-                outcome = Outcome(name, "starting", "its old tasks are stopping")
+                outcome = ServiceOutcome(name, "starting", "its old tasks are stopping")
             outcomes.append(outcome)
         is_any_starting = any(each.state == "starting" and not each.task for each in outcomes)
         for found in outcomes:
@@ -73,7 +73,9 @@ class Rollout:
                 self.say(Progress.of(outcome.name, outcome.text))
             self.outcomes[outcome.name] = outcome
 
-    def _after_patience(self, outcome: Outcome, now_s: float, *, is_any_starting: bool) -> Outcome:
+    def _after_patience(
+        self, outcome: ServiceOutcome, now_s: float, *, is_any_starting: bool
+    ) -> ServiceOutcome:
         has_exited = outcome.task is not None and outcome.task.state != "rejected"
         if outcome.state == "done" or (has_exited and is_any_starting):
             self._troubled_since_s.pop(outcome.name, None)
@@ -87,7 +89,7 @@ class Rollout:
 
     def _judge(
         self, service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None
-    ) -> Outcome:
+    ) -> ServiceOutcome:
         name = service.name
         failures = [each for each in tasks if each.has_ended and each.id not in self.earlier_tasks]
         if service.is_job:
@@ -97,29 +99,29 @@ class Rollout:
         reason = (safe_line(failure.error) or "its task has exited") if failure else ""
         # Every deployment resets the state of the update, so this is the state of ours.
         if service.update_state == "rollback_started":
-            return Outcome(name, "starting", "the update has failed; rolling back", failure)
+            return ServiceOutcome(name, "starting", "the update has failed; rolling back", failure)
         if service.is_rolled_back or service.is_paused:
             text = "its update is paused" if service.is_paused else "its update was rolled back"
-            return Outcome(name, "failed", text + f": {reason}" * bool(reason), failure)
+            return ServiceOutcome(name, "failed", text + f": {reason}" * bool(reason), failure)
         if (
             self._deployed.setdefault(name, service.template.container)
             != service.template.container
         ):
-            return Outcome(name, "failed", "another command has changed it meanwhile")
+            return ServiceOutcome(name, "failed", "another command has changed it meanwhile")
         if state.state == "up" if state else _has_succeeded(service, tasks):
-            return Outcome(name, "done", "up" if state else "succeeded")
+            return ServiceOutcome(name, "done", "up" if state else "succeeded")
         previous = self.outcomes.get(name)
         is_new = failure and not (previous and previous.task and previous.task.id == failure.id)
         if failure and service.is_job and service.template.restart_condition == "none":
-            return Outcome(name, "failed", f"the job has failed: {reason}", failure)
+            return ServiceOutcome(name, "failed", f"the job has failed: {reason}", failure)
         if unplaced := [t for t in tasks if t.is_wanted and t.state == "pending" and t.error]:
-            return Outcome(name, "troubled", safe_line(unplaced[0].error))
+            return ServiceOutcome(name, "troubled", safe_line(unplaced[0].error))
         is_idle = not any(task.is_active for task in tasks)
         if failure and (is_new or is_idle):
-            return Outcome(name, "troubled", reason, failure)
+            return ServiceOutcome(name, "troubled", reason, failure)
         if state and state.state == "failing":
-            return Outcome(name, "troubled", reason or state.reason, failure)
-        return Outcome(name, "starting", reason or _progress(service, tasks, state), failure)
+            return ServiceOutcome(name, "troubled", reason or state.reason, failure)
+        return ServiceOutcome(name, "starting", reason or _progress(service, tasks, state), failure)
 
 
 def stalled_services(before: SwarmListing, after: SwarmListing) -> list[str]:

@@ -157,9 +157,9 @@ class ClusterDirectory:
     path: Path
     files: Files
 
-    def command(self, verb: str, *words: str) -> str:
+    def command(self, subcommand: str, *words: str) -> str:
         """Return what the owner types on this computer to run a command for this cluster."""
-        return shlex.join(["nodeagent", verb, str(self.path), *words])
+        return shlex.join(["nodeagent", subcommand, str(self.path), *words])
 
     @property
     def machines_file(self) -> Path:

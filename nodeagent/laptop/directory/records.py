@@ -9,8 +9,7 @@ from typing import TypeVar
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, resolve_address
 from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.spec import editing, spec, value_types
@@ -111,9 +110,7 @@ def _parse_spec(node: Target, facts: FactsByName) -> Spec:
 def as_listed(target: Target, facts: FactsByName) -> Target:
     """Return a machine for the directory's list, with its name and address as a node."""
     machine = facts[target.name]
-    address = (
-        machine_facts.resolve_address(machine.spec_address, machine) if machine.is_node else ""
-    )
+    address = resolve_address(machine.spec_address, machine) if machine.is_node else ""
     is_valid_name = re.fullmatch(NODE_NAME_PATTERN, machine.hostname)
     name = machine.hostname if is_valid_name else target.name
     return replace(target, name=name, address=address or target.address)

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
-from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.directory.key_files import replace_user_data
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.user_data import parse_files, render
 from nodeagent.machine.protocols import Pki, RemoteShell
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
@@ -67,7 +67,7 @@ def fetch_user_data(
     except (ValueError, AttributeError) as error:
         raise HostError("read", source, "it names no release") from error
     keys = secrets_in_user_data(user_data)
-    return laptop_user_data.render(Cluster(**values), role, Secret(keys) if keys else None)
+    return render(Cluster(**values), role, Secret(keys) if keys else None)
 
 
 def secrets_in_user_data(user_data: str) -> str:
@@ -77,9 +77,7 @@ def secrets_in_user_data(user_data: str) -> str:
 
 def _staged_text(user_data: str, name: str) -> str:
     path = str(paths.USER_DATA_FILES / name)
-    return next(
-        (file.text for file in laptop_user_data.parse_files(user_data) if file.path == path), ""
-    )
+    return next((file.text for file in parse_files(user_data) if file.path == path), "")
 
 
 # -- Keeps the cluster's keys in its directory. No verb deletes them on a machine without that.

@@ -111,7 +111,7 @@ def _taken_error(holder: str, *, is_again: bool) -> RefusedError:
 
 
 @contextlib.contextmanager
-def hold(
+def hold_lock(
     cluster: RemoteCluster, left_out: Sequence[Target] = (), *, is_plan: bool = False
 ) -> Iterator[PushLock]:
     """Hold the cluster's lock for a `with` block; raises RefusedError if another command has it.

@@ -20,8 +20,7 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import UNDRAIN_SCRIPT, Maintenance, Outage
-from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.plan import NodePlan
+from nodeagent.laptop.push.plan import NodePlan, describe_sources, in_place_of_spec
 from nodeagent.laptop.push.serial import Push, changed_text
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
@@ -135,7 +134,7 @@ class NodePush:
         if result.exit_code != 0:
             hint = "; if its nodeagent is too old for that, add --upgrade"
             hint = hint if result.exit_code == Exit.BAD_SPEC else "; push again"
-            cause = push_plan.in_place_of_spec(failure_cause(result), self.cluster.directory, plan)
+            cause = in_place_of_spec(failure_cause(result), self.cluster.directory, plan)
             raise RefusedError(f"{plan.machine.name} was not changed: {cause}{hint}")
         self._has_only_begun = True
 
@@ -179,7 +178,7 @@ class NodePush:
         plan = self.plan
         name = plan.machine.name
         directory = self.cluster.directory
-        problem = push_plan.in_place_of_spec(problem, directory, plan)
+        problem = in_place_of_spec(problem, directory, plan)
         self._show_progress("roll back")
         old_release = ""
         digest = plan.state.confirmed_release
@@ -200,7 +199,7 @@ class NodePush:
             )
         self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"
-        files = push_plan.describe_sources(directory, plan) or directory.path
+        files = describe_sources(directory, plan) or directory.path
         raise RefusedError(
             f"the push has stopped at {name}: {problem}. It has its old {restored} back and is "
             f"ready; correct the settings in {files}, and push again"

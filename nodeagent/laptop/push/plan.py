@@ -20,8 +20,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.machine.consul.responses import majority
-from nodeagent.shared import consul_version
-from nodeagent.shared.consul_version import format_version
+from nodeagent.shared.consul_version import format_version, requested_version
 from nodeagent.shared.disruption import Disruption
 from nodeagent.spec import daemon_json, editing, spec, value_types
 from nodeagent.spec.address import IPV4
@@ -236,7 +235,7 @@ _IGNORED_SECTIONS = ("agent", "restore")
 
 
 @frozen_dataclass
-class Difference:
+class SettingDifference:
     """A setting in which a node differs from the directory. None stands for the default."""
 
     key: Key
@@ -250,10 +249,12 @@ class Merge:
 
     merged: dict[Key, Any]  # the node's new spec
     base: dict[Key, Any]  # for the next merge
-    changes: list[Difference] = field(default_factory=list)
-    local_edits: list[Difference] = field(default_factory=list)  # these stay on the node
-    conflicts: list[Difference] = field(default_factory=list)  # both sides have changed these
-    postponed: list[Difference] = field(default_factory=list)  # they are outside the scope
+    changes: list[SettingDifference] = field(default_factory=list)
+    local_edits: list[SettingDifference] = field(default_factory=list)  # these stay on the node
+    conflicts: list[SettingDifference] = field(
+        default_factory=list
+    )  # both sides have changed these
+    postponed: list[SettingDifference] = field(default_factory=list)  # they are outside the scope
     adopted: list[Key] = field(default_factory=list)  # the directory now has the node's own edit
 
     @property
@@ -278,7 +279,7 @@ def _merge_specs(
     desired = _with_equivalent_values(directory, node)
     result = Merge(merged=dict(node), base=dict(desired))
     for key in dict.fromkeys((*desired, *node)):
-        difference = Difference(key, node.get(key), desired.get(key))
+        difference = SettingDifference(key, node.get(key), desired.get(key))
         if difference.on_node == difference.in_directory:
             if key in directory and node.get(key) != base.get(key):
                 result.adopted.append(key)
@@ -367,7 +368,7 @@ def _describe_node(plan: NodePlan) -> Iterator[str]:
         )
 
 
-def describe_change(change: Difference) -> str:
+def describe_change(change: SettingDifference) -> str:
     old, new = _format_setting(change.on_node), _format_setting(change.in_directory)
     return f"{_name(change)}: {old} -> {new}"
 
@@ -393,7 +394,7 @@ def format_release(version: str, build: str) -> str:
     return f"{version} (build {build})" if build else version or "unknown"
 
 
-def _name(difference: Difference) -> str:
+def _name(difference: SettingDifference) -> str:
     return one_line(editing.dotted(difference.key))
 
 
@@ -458,8 +459,8 @@ def check_server_count(
 
 
 def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old = consul_version.requested_version(plan.old.consul)
-    new = consul_version.requested_version(plan.new.consul)
+    old = requested_version(plan.old.consul)
+    new = requested_version(plan.new.consul)
     if old is not None and new is not None and new < old:
         key = "archive" if plan.old.consul.runtime == "binary" else "image"
         raise RefusedError(

@@ -23,12 +23,24 @@ from nodeagent.laptop.directory import records, renewal
 from nodeagent.laptop.directory.directory import StrictCheck
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import Maintenance
-from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push import serial
-from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.node import NodePush, run_in_parallel
-from nodeagent.laptop.push.plan import NodePlan, Release
+from nodeagent.laptop.push.plan import (
+    ADDRESS,
+    PLAN_ENDING,
+    NodePlan,
+    Release,
+    check_server_count,
+    describe_former_storage,
+    describe_plan,
+    desired_specs,
+    parse_confirmed_spec,
+    parse_or_none,
+    plan_node,
+    refuse_harmful_changes,
+    with_release,
+)
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -109,7 +121,7 @@ class Pusher:
         url = heartbeat.read_url(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         self.cluster.connect(left_out)
-        with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
+        with hold_lock(self.cluster, left_out, is_plan=request.is_plan) as lock:
             rollout = self._plan(request)
             self.check(rollout, is_forced=request.is_forced)
             are_new = self._push_credentials(credentials, rollout, is_plan=request.is_plan)
@@ -127,7 +139,7 @@ class Pusher:
         This follows the addition of a machine. `held` is the cluster's lock, if the caller has it.
         Raises as `push` does.
         """
-        with contextlib.nullcontext(held) if held else push_lock.hold(self.cluster) as lock:
+        with contextlib.nullcontext(held) if held else hold_lock(self.cluster) as lock:
             states = node_state.answered(
                 node_state.read_states(self.cluster, self.cluster.machines)
             )
@@ -153,16 +165,14 @@ class Pusher:
 
         Nodes that cannot take part have none, and get these settings with the next push.
         """
-        desired = push_plan.desired_specs(self.cluster.directory, cluster, self.cluster.machines)
+        desired = desired_specs(self.cluster.directory, cluster, self.cluster.machines)
         plans = []
         for machine, state in states.items():
             if not state.is_node or state.is_paused:
                 continue
             with contextlib.suppress(SpecError):
                 keys = records.SERVER_KEYS
-                plan = push_plan.plan_node(
-                    machine, state, desired[machine], overwrite=False, only=keys
-                )
+                plan = plan_node(machine, state, desired[machine], overwrite=False, only=keys)
                 if self._can_end_interrupted_push(plan):
                     plans.append(plan)
         is_lowered = any(plan.new.servers < plan.old.servers for plan in plans)
@@ -180,15 +190,15 @@ class Pusher:
         moved: Sequence[Target],
     ) -> Rollout:
         """Return the plans for `servers` and `join`, and for `address` on the `moved` nodes."""
-        desired = push_plan.desired_specs(self.cluster.directory, cluster, self.cluster.machines)
+        desired = desired_specs(self.cluster.directory, cluster, self.cluster.machines)
         plans = []
         for machine, state in states.items():
             keys = [*records.SERVER_KEYS]
             # An interrupted run may have installed the new address, which is not to be undone.
             texts = (state.spec, state.confirmed_spec)
             if machine in moved or len({top_level_value(each, "address") for each in texts}) > 1:
-                keys.append(push_plan.ADDRESS)
-            plan = push_plan.plan_node(machine, state, desired[machine], overwrite=False, only=keys)
+                keys.append(ADDRESS)
+            plan = plan_node(machine, state, desired[machine], overwrite=False, only=keys)
             plans.append(plan)
         return Rollout(written, cluster, plans, {}, is_servers_only=True)
 
@@ -202,8 +212,8 @@ class Pusher:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
         serial.refuse_outdated_copy(self.cluster, rollout.plans)
-        push_plan.refuse_harmful_changes(rollout.plans, directory, is_forced=is_forced)
-        push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        refuse_harmful_changes(rollout.plans, directory, is_forced=is_forced)
+        check_server_count(rollout.plans, rollout.remaining_servers, directory)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
         disruption.check(self.cluster, planned, is_forced=is_forced)
 
@@ -259,7 +269,7 @@ class Pusher:
         """Return the settings in cluster.yaml, for which a server fills in what is left out."""
         directory = self.cluster.directory
         for server in self.running_servers(states):
-            servers_spec = push_plan.parse_or_none(states[server].confirmed_spec)
+            servers_spec = parse_or_none(states[server].confirmed_spec)
             if servers_spec is not None:
                 return directory.cluster_yaml().parse_for(servers_spec)
         return directory.cluster_yaml().parse({})
@@ -280,7 +290,7 @@ class Pusher:
         written = self.read_cluster_yaml(states)
         directory.check_settings(written, self.check_strictly)
         cluster = self._with_listed_roles(written, states, request.left_out)
-        desired = push_plan.desired_specs(directory, cluster, self.cluster.machines)
+        desired = desired_specs(directory, cluster, self.cluster.machines)
         unlisted = self._find_unlisted_nodes(states)
         has_peers = len(self.cluster.machines) + len(unlisted) > 1
         plans = []
@@ -336,7 +346,7 @@ class Pusher:
         return self.running_servers(rollout.states)[0]
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
-        for line in (*push_plan.describe_plan(plans), *push_plan.describe_former_storage(plans)):
+        for line in (*describe_plan(plans), *describe_former_storage(plans)):
             self.cluster.say(line)
         if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
             self.cluster.say(
@@ -378,13 +388,13 @@ class Pusher:
     ) -> NodePlan:
         if not overwrite:
             try:
-                push_plan.parse_confirmed_spec(machine, state)
+                parse_confirmed_spec(machine, state)
             except SpecError as error:
                 problem = one_line(str(error.problems[0]))
                 raise RefusedError(
                     f"{problem}; correct that there, or add --overwrite to replace that spec"
                 ) from error
-        return push_plan.plan_node(machine, state, desired, overwrite=overwrite)
+        return plan_node(machine, state, desired, overwrite=overwrite)
 
     def _can_end_interrupted_push(self, plan: NodePlan) -> bool:
         """Whether `add` or `remove` can end a push that was interrupted on this node, if any was.
@@ -451,7 +461,7 @@ def run(pusher: Pusher, request: PushRequest) -> int:
     has_changes = bool(changed) or rollout.has_new_credentials or rollout.has_new_heartbeat
     waits_for_encryption = is_encrypted or any(plan.old.network.is_encrypted for plan in changed)
     if has_changes and request.is_plan:
-        cluster.say(push_plan.PLAN_ENDING)
+        cluster.say(PLAN_ENDING)
     elif changed:
         nodes = "1 node is" if len(changed) == 1 else f"{len(changed)} nodes are"
         line = f"{nodes} changed and ready, and the user-data in {path} is renewed."
@@ -485,7 +495,7 @@ def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[Node
                 f"{plan.machine.name} has nodeagent {version}, and this is {release.version}: "
                 f"upgrade this computer; or, to go back, name the file: --program {release.file}"
             )
-    return [push_plan.with_release(plan, releases) for plan in plans]
+    return [with_release(plan, releases) for plan in plans]
 
 
 # -- Decides in which order a push changes the nodes, and whether it changes them in parallel.

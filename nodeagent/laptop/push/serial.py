@@ -71,7 +71,7 @@ def refuse_outdated_copy(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> N
     directory = cluster.directory
     seen = read(directory)
     undone: dict[tuple[Push, str], list[str]] = {}  # the names of the nodes
-    for push, node, change in _affected(cluster, plans):
+    for push, node, change in _overridden_pushes(cluster, plans):
         if not seen.follows(push):
             undone.setdefault((push, change), []).append(node)
     if not undone:
@@ -89,7 +89,9 @@ def refuse_outdated_copy(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> N
     )
 
 
-def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tuple[Push, str, str]]:
+def _overridden_pushes(
+    cluster: RemoteCluster, plans: Sequence[NodePlan]
+) -> Iterator[tuple[Push, str, str]]:
     """Yield the earlier pushes whose work differs from the directory, each with a node and how.
 
     That includes what is not changed now: with a new serial, this copy could change it later.

@@ -19,9 +19,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import volumes
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.node import UNPACKED_RELEASE
 from nodeagent.laptop.push.plan import PLAN_ENDING, Release
 from nodeagent.laptop.push.push import Pusher, Rollout
@@ -74,7 +73,7 @@ def run(pusher: Pusher, request: RecoverRequest) -> Exit:
     is_asked = not request.is_confirmed and can_ask()
     is_plan = request.is_plan or not (is_asked or request.is_confirmed)
     gone = list(filter(None, map(cluster.find_machine, request.gone)))
-    with push_lock.hold(cluster, gone, is_plan=is_plan) as lock:
+    with hold_lock(cluster, gone, is_plan=is_plan) as lock:
         return _recover(pusher, request, lock, is_asked=is_asked)
 
 

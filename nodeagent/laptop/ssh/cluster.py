@@ -102,7 +102,7 @@ _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD
 log = logging.getLogger(__name__)
 
 
-class VerbFailed(HostError):
+class RemoteCommandFailed(HostError):
     """SSH works, but the command there has failed. An error keeps the exit code that it had."""
 
     def __init__(self, machine: Target, cause: str, exit_code: int = Exit.WAITING) -> None:
@@ -124,7 +124,7 @@ class NoMachineAnswers(HostError):
         self.errors = errors
         self.lines = [describe_error(machine, error) for machine, error in errors.items()]
         for error in errors.values():
-            if isinstance(error, (VerbFailed, WrongMachine)):
+            if isinstance(error, (RemoteCommandFailed, WrongMachine)):
                 self.exit_code = error.exit_code
                 break
 
@@ -134,7 +134,7 @@ class NoMachineAnswers(HostError):
 
 def describe_error(machine: Target, error: HostError) -> str:
     """Return one line with the machine's name, the cause and any hint."""
-    if isinstance(error, VerbFailed):
+    if isinstance(error, RemoteCommandFailed):
         return str(error)
     hint = f" ({error.hint})" if error.hint else ""
     return one_line(f"{machine.name}: {error.cause}{hint}")
@@ -152,7 +152,7 @@ def query_json(
     """Run a verb with `--json`, and return what `parse` makes of its output.
 
     The exit code does not count, since `status` and `diagnose` report a state with it. Raises
-    VerbFailed if the output is not JSON, or if `parse` fails on its shape.
+    RemoteCommandFailed if the output is not JSON, or if `parse` fails on its shape.
     """
     result = cluster.shell.call(
         machine.ssh, RUN_NODEAGENT, *words, "--json", stdin=stdin, timeout_s=timeout_s
@@ -163,29 +163,29 @@ def query_json(
         return parse(one_line_each(json_text.parse(result.output)))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         cause = f"`nodeagent {words[0]} --json` gives an unclear answer: {error}"
-        raise VerbFailed(machine, cause) from error
+        raise RemoteCommandFailed(machine, cause) from error
 
 
-def run_verb(cluster: RemoteCluster, machine: Target, *words: str) -> str:
+def run_command(cluster: RemoteCluster, machine: Target, *words: str) -> str:
     """Run a verb that may change something, on this machine only; return its output.
 
-    Raises VerbFailed with the verb's exit code, and HostError if the connection fails.
+    Raises RemoteCommandFailed with the verb's exit code, and HostError if the connection fails.
     """
-    result = _call_verb(cluster, machine, words)
+    result = _call_command(cluster, machine, words)
     if result.exit_code != 0:
         raise _failure(machine, result)
     return result.output
 
 
-def relay_verb(cluster: RemoteCluster, machine: Target, *words: str) -> int:
-    """As `run_verb`, for one whose refusals have several lines: print all, and return its code."""
-    result = _call_verb(cluster, machine, words)
+def relay_command(cluster: RemoteCluster, machine: Target, *words: str) -> int:
+    """As `run_command`, for one whose refusals have several lines: print all, and return its code."""
+    result = _call_command(cluster, machine, words)
     if output := result.output + result.errors:
         say_output(cluster, machine, output)
     return result.exit_code
 
 
-def follow_verb(
+def follow_command(
     cluster: RemoteCluster,
     machine: Target,
     *words: str,
@@ -209,26 +209,26 @@ def follow_verb(
     return exit_code
 
 
-def _call_verb(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:
+def _call_command(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:
     try:
         return cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
     except HostError as error:
         raise may_have_begun(machine, words[0], error) from error
 
 
-def may_have_begun(machine: Target, verb: str, error: HostError) -> HostError:
+def may_have_begun(machine: Target, command: str, error: HostError) -> HostError:
     """Return the error for a command whose connection has failed, and that is not repeated."""
     if isinstance(error, WrongMachine):  # it was not sent
         return error
     hints = [error.hint] if error.hint else []
     hints.append("if it has begun there, it may go on; it was sent to no other machine")
-    return HostError(f"run {verb} on", machine.name, error.cause, "; ".join(hints))
+    return HostError(f"run {command} on", machine.name, error.cause, "; ".join(hints))
 
 
-def _failure(machine: Target, result: RemoteResult) -> VerbFailed:
+def _failure(machine: Target, result: RemoteResult) -> RemoteCommandFailed:
     if result.exit_code == COMMAND_NOT_FOUND:
-        return VerbFailed(machine, "nodeagent is not installed")
-    return VerbFailed(machine, relayed_line(result.last_line), result.exit_code)
+        return RemoteCommandFailed(machine, "nodeagent is not installed")
+    return RemoteCommandFailed(machine, relayed_line(result.last_line), result.exit_code)
 
 
 def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:

@@ -17,7 +17,6 @@ from nodeagent.core.errors import Exit, HostError, LoginError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import redact
-from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machines.machine_list import Target
@@ -31,7 +30,7 @@ from nodeagent.laptop.ssh.parallel import (
     ROOT_LOGIN_TIMEOUT_S,
     in_parallel,
 )
-from nodeagent.laptop.user_data import StagedFile
+from nodeagent.laptop.user_data import StagedFile, parse_files
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -370,7 +369,7 @@ def _progress_interval_s(waited_s: float) -> float:
 def parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
     """Return the files in a server's user-data; raises HostError where it sent something else."""
     try:
-        return laptop_user_data.parse_files(user_data)
+        return parse_files(user_data)
     except (SpecError, LookupError, TypeError, ValueError) as error:
         raise HostError("read the user-data of", server.name, "it has sent none") from error
 

@@ -26,7 +26,7 @@ ROUND_INTERVAL_S = 1.0  # after the second one
 MAX_LINES = 4  # of pairs in a refusal
 
 
-class Port(NamedTuple):
+class ProbePort(NamedTuple):
     protocol: str  # tcp | udp
     number: int
     is_for_servers: bool = False  # only they listen on it
@@ -35,38 +35,40 @@ class Port(NamedTuple):
         return f"{self.protocol}/{self.number}"
 
 
-class Route(NamedTuple):
+class ProbeRoute(NamedTuple):
     """One machine's packets to one port of another."""
 
     sender: Target
     receiver: Target
-    port: Port
+    port: ProbePort
 
 
-FILES = Port("tcp", port_numbers.FILES_PORT, is_for_servers=True)
+FILES = ProbePort("tcp", port_numbers.FILES_PORT, is_for_servers=True)
 
 
-def agent_ports(cluster: Cluster) -> list[Port]:
+def agent_ports(cluster: Cluster) -> list[ProbePort]:
     """Return the ports that Consul and the agent need between the nodes."""
     offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
     gossip = port_numbers.CONSUL_GOSSIP_PORT + offset
-    rpc = Port("tcp", port_numbers.CONSUL_RPC_PORT + offset, is_for_servers=True)
-    ports = [rpc, Port("tcp", gossip), Port("udp", gossip), FILES]
+    rpc = ProbePort("tcp", port_numbers.CONSUL_RPC_PORT + offset, is_for_servers=True)
+    ports = [rpc, ProbePort("tcp", gossip), ProbePort("udp", gossip), FILES]
     if cluster.network.is_encrypted or cluster.ports.is_cluster_closed:
-        ports.append(Port("udp", port_numbers.WIREGUARD_PORT, not cluster.network.is_encrypted))
+        ports.append(
+            ProbePort("udp", port_numbers.WIREGUARD_PORT, not cluster.network.is_encrypted)
+        )
     return ports
 
 
-def swarm_ports(cluster: Cluster, vxlan_port: int | None) -> list[Port]:
+def swarm_ports(cluster: Cluster, vxlan_port: int | None) -> list[ProbePort]:
     """Return the ports that Docker needs between the nodes; None for an unknown VXLAN port."""
     gossip = port_numbers.ENGINE_GOSSIP_PORT
-    ports = [Port("tcp", gossip), Port("udp", gossip)]
+    ports = [ProbePort("tcp", gossip), ProbePort("udp", gossip)]
     if cluster.swarm.mode == "classic":
-        ports.append(Port("tcp", port_numbers.ENGINE_PORT))
+        ports.append(ProbePort("tcp", port_numbers.ENGINE_PORT))
     else:
-        ports.append(Port("tcp", port_numbers.SWARM_MANAGER_PORT, is_for_servers=True))
+        ports.append(ProbePort("tcp", port_numbers.SWARM_MANAGER_PORT, is_for_servers=True))
     if vxlan_port and not cluster.network.is_encrypted:
-        ports.append(Port("udp", vxlan_port))
+        ports.append(ProbePort("udp", vxlan_port))
     return ports
 
 
@@ -77,7 +79,7 @@ class Probe:
     shell: RemoteShell
     clock: Clock
     machines: Sequence[Target]
-    ports: Sequence[Port]
+    ports: Sequence[ProbePort]
     #: The names of those that are nodes already. Their daemons would log our packets as errors, so
     #: only the agent's port is tried there.
     nodes: Collection[str] = ()
@@ -104,7 +106,7 @@ class Probe:
         ports = _describe(route.port for route in unknown)
         return [f"It is unknown whether the others will reach {names} on {ports}."]
 
-    def _routes(self) -> Iterator[Route]:
+    def _routes(self) -> Iterator[ProbeRoute]:
         for position, sender in enumerate(self.machines):
             others = [*self.machines[position + 1 :], *self.machines[:position]]
             for distance, receiver in enumerate(others):
@@ -115,10 +117,10 @@ class Probe:
                     if receiver.name in self.nodes:
                         is_tried = port == FILES and sender.name not in self.nodes
                     if is_needed and is_tried:
-                        yield Route(sender, receiver, port)
+                        yield ProbeRoute(sender, receiver, port)
 
     def _start(
-        self, machine: Target, routes: Sequence[Route], sessions: dict[str, RemoteSession]
+        self, machine: Target, routes: Sequence[ProbeRoute], sessions: dict[str, RemoteSession]
     ) -> None:
         source = (resources.files("nodeagent") / "machine/network/port_probe.py").read_text("utf-8")
         ports = {str(route.port) for route in routes if route.receiver == machine}
@@ -130,8 +132,8 @@ class Probe:
         sessions[machine.name] = self.shell.open_session(machine.ssh, SCRIPT, *arguments)
 
     def _try(
-        self, routes: Sequence[Route], sessions: Mapping[str, RemoteSession]
-    ) -> tuple[list[Route], list[Route]]:
+        self, routes: Sequence[ProbeRoute], sessions: Mapping[str, RemoteSession]
+    ) -> tuple[list[ProbeRoute], list[ProbeRoute]]:
         """Return the routes on which no packets pass, and those of which that is unknown."""
         listening = answers = self._ask(sessions, self.machines)
         silent = list(routes)
@@ -161,7 +163,7 @@ class Probe:
         return answers
 
     def _can_judge(
-        self, route: Route, listening: Mapping[str, list[object]], answers: Collection[str]
+        self, route: ProbeRoute, listening: Mapping[str, list[object]], answers: Collection[str]
     ) -> bool:
         """Whether a packet that has not arrived shows that it cannot."""
         sender, receiver = route.sender.name, route.receiver.name
@@ -169,9 +171,9 @@ class Probe:
             return False
         return receiver in self.nodes or str(route.port) in listening[receiver]
 
-    def _refusal(self, blocked: Sequence[Route]) -> Iterator[str]:
+    def _refusal(self, blocked: Sequence[ProbeRoute]) -> Iterator[str]:
         yield "nothing was installed, because the machines do not reach each other:"
-        pairs: dict[tuple[Target, Target], list[Port]] = {}
+        pairs: dict[tuple[Target, Target], list[ProbePort]] = {}
         for route in blocked:
             pairs.setdefault((route.sender, route.receiver), []).append(route.port)
         for (sender, receiver), ports in list(pairs.items())[:MAX_LINES]:
@@ -188,14 +190,14 @@ class Probe:
         )
 
 
-def _has_passed(route: Route, answers: Mapping[str, list[object]]) -> bool:
+def _has_passed(route: ProbeRoute, answers: Mapping[str, list[object]]) -> bool:
     witness, other = route.sender, route.receiver
     if route.port.protocol == "udp":
         witness, other = other, witness
     return f"{route.port}/{other.address}" in answers.get(witness.name, ())
 
 
-def _describe(ports: Iterable[Port]) -> str:
+def _describe(ports: Iterable[ProbePort]) -> str:
     """Return a text such as `TCP 8300, 8301 and UDP 8301`."""
     numbers: dict[str, list[str]] = {}
     for protocol, number in sorted({port[:2] for port in ports}):

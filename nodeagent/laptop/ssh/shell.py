@@ -218,12 +218,14 @@ class CheckedShell:
 
     def _check_cluster_name(self, login: str, identity: MachineIdentity) -> None:
         if not identity.clusters:
-            raise self._foreign(login, "has a spec in which no cluster's name can be read")
+            raise self._wrong_cluster_error(
+                login, "has a spec in which no cluster's name can be read"
+            )
         others = identity.clusters - {self._cluster_name}
         if others and self._cluster_name:
             problem = f"is a node of cluster {min(others)}, not of {self._cluster_name}"
             if not self._lines(login):
-                raise self._foreign(login, problem)
+                raise self._wrong_cluster_error(login, problem)
             places = f"{self._directory.machines_file}, or `cluster` in {self._cluster_yaml_path}"
             raise WrongMachine(self._name(login), problem, f"correct its line in {places}")
 
@@ -239,17 +241,19 @@ class CheckedShell:
     def _check_keys(self, login: str, identity: MachineIdentity) -> None:
         if not identity.fingerprints:  # if its keys are damaged, `diagnose` has to reach it
             if identity.has_security_off and self._expects_keys:
-                raise self._foreign(login, "is a node of another cluster, which has no security")
+                raise self._wrong_cluster_error(
+                    login, "is a node of another cluster, which has no security"
+                )
             return
         if not self._recorded and self._directory.has_security_off():
             problem = f"has keys, and {self._cluster_yaml_path} says `security: off`"
-            raise self._foreign(login, problem)
+            raise self._wrong_cluster_error(login, problem)
         self._learn(login, identity)
         is_worker = not has_key_fingerprint(frozenset(identity.fingerprints))
         if is_worker and self._known.isdisjoint(identity.fingerprints):
             self._ask_servers()
         if self._known and self._known.isdisjoint(identity.fingerprints):
-            raise self._other_keys(login, is_worker=is_worker)
+            raise self._other_keys_error(login, is_worker=is_worker)
 
     def _learn(self, login: str, identity: MachineIdentity) -> None:
         """Take a server's word for the CA. A directory without fingerprints trusts the first."""
@@ -284,7 +288,7 @@ class CheckedShell:
     def _cluster_yaml_path(self) -> str:
         return str(self._directory.cluster_yaml().path)
 
-    def _other_keys(self, login: str, *, is_worker: bool) -> WrongMachine:
+    def _other_keys_error(self, login: str, *, is_worker: bool) -> WrongMachine:
         source = self._directory.fingerprints_source() if self._recorded else self._learned_from
         problem = f"is a node of another cluster of this name: its keys are not those of {source}"
         other_fixes = []
@@ -293,9 +297,9 @@ class CheckedShell:
         if not self._learned:  # no server has the directory's key
             command = self._directory.command_to_forget_keys()
             other_fixes.append(f"if the cluster was created anew: {command}")
-        return self._foreign(login, problem, *other_fixes)
+        return self._wrong_cluster_error(login, problem, *other_fixes)
 
-    def _foreign(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
+    def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
         fix = f"correct its line in {self._directory.machines_file}"
         if not self._lines(login):
             fix = (

@@ -349,7 +349,7 @@ class Sequencer:
             }
         self.running.append(command)
         try:
-            said, exit_code = run_verb(verb, words)
+            said, exit_code = run_command(verb, words)
         finally:
             self.running.pop()
             self.model.may_lose_data = may_lose_data
@@ -479,7 +479,7 @@ class Sequencer:
         return [flag] if self.random.random() < probability else []
 
 
-def run_verb(verb: str, words: Sequence[str]) -> tuple[str, int]:
+def run_command(verb: str, words: Sequence[str]) -> tuple[str, int]:
     """Return what a verb prints, and its exit code."""
     arguments = _parser(verb).parse_args([verb, "demo", *words])
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop import reboot
-from nodeagent.laptop.ssh.cluster import run_verb
+from nodeagent.laptop.ssh.cluster import run_command
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Killed, Laptop
 
@@ -80,7 +80,7 @@ def test_an_unfinished_reboot_refuses_other_nodes_until_it_is_given_up() -> None
         RefusedError, match="To continue it, run: nodeagent reboot demo cedar"
     ) as no:
         run(laptop, "alder")
-    run_verb(
+    run_command(
         laptop.pusher.cluster,
         laptop.pusher.cluster.servers[0],
         "consul",

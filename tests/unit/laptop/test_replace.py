@@ -10,11 +10,11 @@ import pytest
 
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.bootstrap.next_steps import print_next_steps
-from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import installer
 from tests.unit.laptop.cluster_model import Node, Service
 from tests.unit.laptop.nodes import Killed, Laptop
-from tests.unit.laptop.sequences import run_verb, use_simulated_adapters
+from tests.unit.laptop.sequences import run_command, use_simulated_adapters
 
 CONTEXT_HOST = "nodeagent.machine.docker.context.context_host"
 MakeLaptop = Callable[[], Laptop]
@@ -53,7 +53,7 @@ def rebuild(laptop: Laptop, name: str, login: str = "", address: str = "") -> No
 
 def typed(command: str, exit_code: int = Exit.OK) -> str:
     verb, *words = command.split()
-    said, actual = run_verb(verb, words)
+    said, actual = run_command(verb, words)
     assert actual == exit_code, said
     return said
 
@@ -111,7 +111,7 @@ def test_after_a_kill_at_each_command_it_is_typed_again(
                 raise Killed
 
         laptop.shell.before_change = kill_if_due
-        _, exit_code = run_verb("add", command.split()[1:])
+        _, exit_code = run_command("add", command.split()[1:])
         laptop.shell.before_change = lambda _node, _script: None
         typed(command)
         assert laptop[name] is new
@@ -143,7 +143,7 @@ def test_a_changed_host_key_is_not_trusted(
     new = rebuild(laptop, "birch")
     laptop["birch"].is_up = case == "is-up"
     laptop["cedar"].is_up = case != "no-quorum"
-    with push_lock.hold(laptop.pusher.cluster, is_plan=case != "locked"):
+    with hold_lock(laptop.pusher.cluster, is_plan=case != "locked"):
         assert reason in typed(f"add {words} --replace", exit_code)
     assert new.has_other_host_key
     assert not new.spec

@@ -23,7 +23,7 @@ from tests.unit.laptop.restores import (
     backup_file,
     digest_of,
 )
-from tests.unit.laptop.sequences import run_verb, use_simulated_adapters
+from tests.unit.laptop.sequences import run_command, use_simulated_adapters
 
 AT_OLDER = ["--at", exact_time(OLDER_AT)]
 ONLY_IN_A_FILE = OLDER_AT - DAY_S
@@ -38,7 +38,7 @@ def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Site:
 
 
 def restore(site: Site, *options: str) -> tuple[str, int]:
-    return run_verb("restore", [*site.words, *options])
+    return run_command("restore", [*site.words, *options])
 
 
 def interrupt(site: Site, *options: str) -> None:
@@ -58,7 +58,7 @@ def interrupt(site: Site, *options: str) -> None:
 def follow(command: str) -> None:
     _, verb, directory, *words = shlex.split(command)
     assert directory == "demo"
-    said, exit_code = run_verb(verb, words)
+    said, exit_code = run_command(verb, words)
     assert exit_code == Exit.OK, said
 
 

@@ -17,7 +17,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services import tasks
 from nodeagent.laptop import diagnose as laptop_diagnose
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.status import ClusterState
+from nodeagent.laptop.status import ClusterStatus
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases.functional import container, failed, failing
 from tests.unit.diagnose.probes import FakeProbes
@@ -118,7 +118,7 @@ def test_a_clusters_verdict_names_a_failing_service_once(
         diagnose(changes, tmp_path, "--json")
         machine = Target(name=name, ssh=name, address="", role="server")
         by_machine[machine] = laptop_diagnose._parse_report(json.loads(capfd.readouterr().out))
-    reports = laptop_diagnose.ClusterReports(by_machine, ClusterState(""))
+    reports = laptop_diagnose.ClusterReports(by_machine, ClusterStatus(""))
     verdict = laptop_diagnose.judge_cluster(reports, with_notes=False)
     if word:
         verdict = laptop_diagnose.judge_cluster_service(reports, word)
@@ -176,7 +176,7 @@ def test_a_workers_fix_for_a_service_reaches_the_laptop_through_a_server(
     passed_on = plain | {"checks": [row | {"nodes": ["worker1"]}]}
     answer = Mock(return_value=laptop_diagnose.parse_report_of(server, passed_on))
     monkeypatch.setattr(laptop_diagnose, "diagnose_node", answer)
-    reports = laptop_diagnose.ClusterReports(by_machine, ClusterState(""))
+    reports = laptop_diagnose.ClusterReports(by_machine, ClusterStatus(""))
     reports = laptop_diagnose.with_servers_advice(Mock(), reports, "shop_db")
     [finding] = laptop_diagnose.judge_cluster_service(reports, "shop_db").findings
     assert (finding.names, [*map(str, finding.finding.fix)]) == (["worker1"], fix)

@@ -12,8 +12,8 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.adopt.survey import (
     AdoptionCandidate,
+    AdoptionSurvey,
     SwarmMachineFacts,
-    SwarmSurvey,
     default_cluster,
     parse_facts,
 )
@@ -44,13 +44,13 @@ FOUND = SwarmMachineFacts(
 )
 
 
-def survey(left_out: SwarmNode | None = None, **changes: Any) -> SwarmSurvey:
+def survey(left_out: SwarmNode | None = None, **changes: Any) -> AdoptionSurvey:
     found = replace(FOUND, **changes)
     member = AdoptionCandidate(Target(found.name, "10.0.0.1", "10.0.0.1", "server"), found, ENTRY)
     if left_out is None:
-        return SwarmSurvey(found, [member], {})
+        return AdoptionSurvey(found, [member], {})
     why = "not reached" if left_out.is_reachable else left_out.state
-    return SwarmSurvey(replace(found, nodes=(ENTRY, left_out)), [member], {left_out.id: why})
+    return AdoptionSurvey(replace(found, nodes=(ENTRY, left_out)), [member], {left_out.id: why})
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.laptop.deploy.rollout import Rollout, stalled_services
+from nodeagent.laptop.deploy.rollout import StackRollout, stalled_services
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.service_state import SwarmListing
 from tests.unit.shared.test_service_state import ALDER, NOW, ONE_SHOT, TEMPLATE, service, task
@@ -27,7 +27,7 @@ def run_of_job(state, iteration=2):
 def play(judged, tasks_at, *, database_starts_for=0):
     """Return the result, and the second at which it is known."""
     database = SwarmService(service().data | {"ID": "db", "Spec": service().spec | {"Name": "db"}})
-    rollout = Rollout(["db", "web"], ["task-earlier"], lambda _line: None)
+    rollout = StackRollout(["db", "web"], ["task-earlier"], lambda _line: None)
     for second in range(100):
         own = numbered("starting" if second < database_starts_for else "running", ServiceID="db")
         listing = SwarmListing([database, judged], [own, *tasks_at(second)], [ALDER])

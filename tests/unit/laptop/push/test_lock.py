@@ -11,8 +11,8 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop import remove
-from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import node as push_node
+from nodeagent.laptop.push.lock import hold_lock
 from tests.unit.laptop.cluster_model import BAD_OPTION, Node
 from tests.unit.laptop.nodes import Killed, Laptop
 
@@ -198,7 +198,7 @@ def test_no_verb_runs_beside_a_push() -> None:
 
 def test_a_command_that_has_the_lock_can_remove_a_node() -> None:
     laptop = Laptop(servers=3)
-    with push_lock.hold(laptop.pusher.cluster) as lock:
+    with hold_lock(laptop.pusher.cluster) as lock:
         remove.remove_machine(laptop.pusher, remove.RemoveRequest("cedar"), lock)
         assert "another command" in refusal(laptop.push)
     assert not laptop["cedar"].is_installed

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.probe import Port, Probe
+from nodeagent.laptop.ssh.probe import Probe, ProbePort
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.ssh.client import SshSession
 from tests.unit.fakes import FakeClock
@@ -24,7 +24,9 @@ def probe(port: int, edit_for_two: tuple[str, str] = ("", "")) -> list[str]:
         return SshSession(machine, ["sh", "-c", script, "sh", *arguments])
 
     shell = Mock(RemoteShell, open_session=open_session)
-    return Probe(shell, FakeClock(), [ONE, TWO], [Port("tcp", port), Port("udp", port)]).run()
+    return Probe(
+        shell, FakeClock(), [ONE, TWO], [ProbePort("tcp", port), ProbePort("udp", port)]
+    ).run()
 
 
 @pytest.fixture
