@@ -72,6 +72,7 @@ TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
 _UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}
 # Release 0.2.0 names a service only in the cause (its nodeagent/diagnose/use/checks.py).
 _LEGACY_SERVICE = re.compile(r"service (\S+) ")
+LEFT_OUT = "its commands for other machines are left out, because a worker has written them"
 
 
 @frozen_dataclass
@@ -105,6 +106,32 @@ class ClusterReports:
     def manager(self) -> Target | None:
         """The first node that has judged all services itself, so that no worker's word counts."""
         return next((key for key, each in self.answers.items() if each.services.is_manager), None)
+
+
+@frozen_dataclass
+class _JsonVerdict:
+    outcome: str
+    check: str
+    cause: str
+    waits_for: str
+
+
+@frozen_dataclass(kw_only=True)
+class _JsonResult(JsonResult):
+    layer: str
+    risk: str
+    look: tuple[str, ...] = ()
+    service: str | None = None  # None from 0.2.0
+    peer: str = ""
+    nodes: tuple[str, ...] = ()
+
+
+@frozen_dataclass
+class _JsonReport:
+    duration_ms: int
+    verdict: _JsonVerdict
+    checks: tuple[_JsonResult, ...]
+    services: ServiceList = ServiceList()
 
 
 def diagnose_node(cluster: RemoteCluster, machine: Target, *, options: Sequence[str]) -> NodeReport:
@@ -146,32 +173,6 @@ def with_servers_advice(
         report = diagnose_node(cluster, server, options=(word,))
         return replace(reports, by_machine=reports.by_machine | {server: report})
     return reports
-
-
-@frozen_dataclass
-class _JsonVerdict:
-    outcome: str
-    check: str
-    cause: str
-    waits_for: str
-
-
-@frozen_dataclass(kw_only=True)
-class _JsonResult(JsonResult):
-    layer: str
-    risk: str
-    look: tuple[str, ...] = ()
-    service: str | None = None  # None from 0.2.0
-    peer: str = ""
-    nodes: tuple[str, ...] = ()
-
-
-@frozen_dataclass
-class _JsonReport:
-    duration_ms: int
-    verdict: _JsonVerdict
-    checks: tuple[_JsonResult, ...]
-    services: ServiceList = ServiceList()
 
 
 def parse_report_of(machine: Target, data: Any) -> NodeReport:
@@ -230,7 +231,6 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
 # Root on a worker can print any report. All commands that remain are shown under that worker's name
 # and login, where they can do nothing that its root could not.
 
-LEFT_OUT = "its commands for other machines are left out, because a worker has written them"
 
 _CHECK_ID = re.compile(r"[\w.-]+", re.ASCII)  # it becomes a word of `diagnose --explain`
 # A comment that names a place, a login elsewhere, or a command that only a manager takes.

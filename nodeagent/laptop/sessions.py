@@ -34,6 +34,20 @@ DOCKER_EXEC = (
 MAX_NAMES = 8  # in a message
 
 
+class ChosenTask(NamedTuple):
+    machine: Target
+    container_id: str
+
+
+class _Task(NamedTuple):
+    """A task that the Swarm wants to run."""
+
+    name: str  # as `docker service ps` shows it
+    service: SwarmService
+    task: SwarmTask
+    node: SwarmNode
+
+
 def run_on_node(
     cluster: RemoteCluster, name: str | None, command: Sequence[str], *, has_terminal: bool
 ) -> int:
@@ -51,11 +65,6 @@ def _log_in(cluster: RemoteCluster, machine: Target) -> None:
     cluster.shell.run(machine.ssh, "true", timeout_s=COMMAND_TIMEOUT_S)
 
 
-class ChosenTask(NamedTuple):
-    machine: Target
-    container_id: str
-
-
 def run_in_task(
     cluster: RemoteCluster, task: ChosenTask, command: Sequence[str], *, has_terminal: bool
 ) -> int:
@@ -71,15 +80,6 @@ def run_in_task(
 
 
 # -- Finds the task that a word of the command line means, on a machine that answers.
-
-
-class _Task(NamedTuple):
-    """A task that the Swarm wants to run."""
-
-    name: str  # as `docker service ps` shows it
-    service: SwarmService
-    task: SwarmTask
-    node: SwarmNode
 
 
 def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> ChosenTask:

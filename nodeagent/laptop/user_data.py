@@ -71,6 +71,43 @@ $ask Job | xargs --no-run-if-empty systemctl cancel || :
 # Keeps the files that another part of the same user-data writes; by default, one list would replace
 # the other.
 MERGE_HOW = "list(append)+dict(no_replace,recurse_list)+str()"
+ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
+# cloud-init's module `scripts_user` runs the files of this directory in the order of their names,
+# whether or not one fails: a script in user-data is `part-NNN`, and `runcmd` has that name.
+LAST_SCRIPT_PATH = "/var/lib/cloud/instance/scripts/zz-nodeagent"
+# cloud-init creates it before it starts that module, which it never starts again.
+SCRIPTS_USER_SEMAPHORE = "/var/lib/cloud/instance/sem/config_scripts_user"
+# If the owner's commands reboot the machine, the per-boot script installs in the next boot.
+LAST_SCRIPT = f"""\
+#!/bin/sh
+rm -f {LAST_SCRIPT_PATH}
+test "$(systemctl is-system-running)" = stopping && exit 0
+test -e {paths.CLOUD_INIT_SCRIPT} || exit 0
+exec sh {paths.CLOUD_INIT_SCRIPT}
+"""
+# Inserted at the top of the per-boot script, which cloud-init runs before the owner's commands.
+WAIT_FOR_LAST_SCRIPT = f"""\
+test -s {LAST_SCRIPT_PATH} && ! test -e {SCRIPTS_USER_SEMAPHORE} && exec sync
+"""
+# The modules of cloud-init that our part needs, by the key that replaces the list which has them.
+_NEEDED_MODULES = {
+    "cloud_init_modules": ("write_files",),
+    "cloud_final_modules": ("scripts_per_boot", "scripts_user"),
+}
+_CLOUD_CONFIG_HEADER = re.compile(r"#cloud-config(?!-)", re.IGNORECASE)
+_JINJA_HEADER = re.compile(r"##[ \t]*template:[ \t]*jinja", re.IGNORECASE)
+# None of these reads past the next opening, or a line of openings would take quadratic time.
+_JINJA_STATEMENT = re.compile(r"\{%(?:(?!\{%).)*?%\}|\{#(?:(?!\{#).)*?#\}")
+_JINJA_EXPRESSION = re.compile(r"\{\{(?:(?!\{\{).)*?\}\}")
+
+
+@frozen_dataclass
+class StagedFile:
+    """A file that a new machine has when it first boots."""
+
+    path: str
+    mode: int
+    text: str
 
 
 def secrets_text(
@@ -81,15 +118,6 @@ def secrets_text(
         return cluster_secrets.dump(server_secrets)
     worker_secrets = cluster_secrets.for_workers(server_secrets, cluster, pki, now)
     return cluster_secrets.dump(worker_secrets)
-
-
-@frozen_dataclass
-class StagedFile:
-    """A file that a new machine has when it first boots."""
-
-    path: str
-    mode: int
-    text: str
 
 
 def staged_files(
@@ -233,11 +261,6 @@ def load_yaml(user_data: str) -> Any:
     return document.load(user_data, "the user-data", file_limits.ANY_YAML, document.StandardLoader)
 
 
-def _dump_yaml(config: object) -> str:
-    """Return the YAML of user-data, without its header."""
-    return yaml.dump(config, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
-
-
 class _Dumper(yaml.SafeDumper):
     """Writes texts of several lines as literal blocks, so that people can read the files."""
 
@@ -250,9 +273,12 @@ def _represent_string(dumper: _Dumper, text: str) -> yaml.Node:
 _Dumper.add_representer(str, _represent_string)
 
 
-# -- The packages that a new machine installs with apt if it lacks them, such as Docker's.
+def _dump_yaml(config: object) -> str:
+    """Return the YAML of user-data, without its header."""
+    return yaml.dump(config, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
-ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
+
+# -- The packages that a new machine installs with apt if it lacks them, such as Docker's.
 
 
 def _apt_packages(cluster: Cluster) -> dict[str, str]:
@@ -278,35 +304,6 @@ def _apt_packages(cluster: Cluster) -> dict[str, str]:
 #
 # nodeagent is then installed after the owner's commands, as it is by `nodeagent bootstrap`. So it
 # finds the disks that they mount, the Engine that they install, and the ufw that they enable.
-
-# cloud-init's module `scripts_user` runs the files of this directory in the order of their names,
-# whether or not one fails: a script in user-data is `part-NNN`, and `runcmd` has that name.
-LAST_SCRIPT_PATH = "/var/lib/cloud/instance/scripts/zz-nodeagent"
-# cloud-init creates it before it starts that module, which it never starts again.
-SCRIPTS_USER_SEMAPHORE = "/var/lib/cloud/instance/sem/config_scripts_user"
-# If the owner's commands reboot the machine, the per-boot script installs in the next boot.
-LAST_SCRIPT = f"""\
-#!/bin/sh
-rm -f {LAST_SCRIPT_PATH}
-test "$(systemctl is-system-running)" = stopping && exit 0
-test -e {paths.CLOUD_INIT_SCRIPT} || exit 0
-exec sh {paths.CLOUD_INIT_SCRIPT}
-"""
-# Inserted at the top of the per-boot script, which cloud-init runs before the owner's commands.
-WAIT_FOR_LAST_SCRIPT = f"""\
-test -s {LAST_SCRIPT_PATH} && ! test -e {SCRIPTS_USER_SEMAPHORE} && exec sync
-"""
-
-# The modules of cloud-init that our part needs, by the key that replaces the list which has them.
-_NEEDED_MODULES = {
-    "cloud_init_modules": ("write_files",),
-    "cloud_final_modules": ("scripts_per_boot", "scripts_user"),
-}
-_CLOUD_CONFIG_HEADER = re.compile(r"#cloud-config(?!-)", re.IGNORECASE)
-_JINJA_HEADER = re.compile(r"##[ \t]*template:[ \t]*jinja", re.IGNORECASE)
-# None of these reads past the next opening, or a line of openings would take quadratic time.
-_JINJA_STATEMENT = re.compile(r"\{%(?:(?!\{%).)*?%\}|\{#(?:(?!\{#).)*?#\}")
-_JINJA_EXPRESSION = re.compile(r"\{\{(?:(?!\{\{).)*?\}\}")
 
 
 def read_own(file: Path) -> str:

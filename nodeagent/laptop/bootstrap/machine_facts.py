@@ -97,6 +97,9 @@ class MachineFacts:
         return address if keys.ADDRESS.error_hint(address) is None else ""
 
 
+FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
+
+
 def top_level_value(text: str, key: str) -> str:
     """Return the word that a key has in a spec, or in JSON; "" if it has none.
 
@@ -126,9 +129,6 @@ def _top_level_words(text: str) -> Mapping[str, str] | None:
         if is_scalar and re.fullmatch(r"[\w.:/@-]{1,64}", value.value, re.ASCII):
             words[key.value] = value.value
     return words
-
-
-FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
 
 
 def parse_facts(name: str, output: str) -> MachineFacts:

@@ -47,10 +47,8 @@ class DeployRequest:
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
 
 
-def run(cluster: RemoteCluster, docker: DockerCli, request: DeployRequest) -> int:
-    """Return Exit.OK when all services are up; raises SpecError, RefusedError and HostError."""
-    server, listing = find_manager(cluster)
-    return _Deployment(cluster, docker, request, request.stack, server, listing).run()
+class _TimedOut(RefusedError):
+    exit_code = Exit.WAITING
 
 
 @frozen_dataclass
@@ -231,5 +229,7 @@ class _Deployment:
                     cluster.say("\n".join(f"  {one_line(line[:500])}" for line in lines))
 
 
-class _TimedOut(RefusedError):
-    exit_code = Exit.WAITING
+def run(cluster: RemoteCluster, docker: DockerCli, request: DeployRequest) -> int:
+    """Return Exit.OK when all services are up; raises SpecError, RefusedError and HostError."""
+    server, listing = find_manager(cluster)
+    return _Deployment(cluster, docker, request, request.stack, server, listing).run()

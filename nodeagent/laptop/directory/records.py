@@ -18,6 +18,14 @@ from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
+CLUSTER_YAML_HEADER = """\
+# The settings of all nodes. After an edit, run `nodeagent push` for this directory.
+"""
+#: The settings that follow from which machines are servers.
+SERVER_KEYS = [("servers",), ("join",)]
+AnyCluster = TypeVar("AnyCluster", bound=Cluster)
+
+
 # -- Enters the nodes that `bootstrap` and `adopt` find or make into the cluster's directory.
 
 
@@ -117,13 +125,6 @@ def as_listed(target: Target, facts: FactsByName) -> Target:
 
 
 # -- Writes settings to a directory's cluster.yaml, and keeps what its owner has written there.
-
-CLUSTER_YAML_HEADER = """\
-# The settings of all nodes. After an edit, run `nodeagent push` for this directory.
-"""
-#: The settings that follow from which machines are servers.
-SERVER_KEYS = [("servers",), ("join",)]
-AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 
 
 def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None:

@@ -20,6 +20,9 @@ from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Agent, Cluster
 from nodeagent.spec.spec import Role, Spec
 
+# Prints secrets.json if it has the cluster key, as `cluster_secrets.has_cluster_key` finds it.
+READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRETS}"""
+
 
 def renew_user_data(
     directory: ClusterDirectory, installer: SshInstaller, server: Target, pki: Pki
@@ -81,9 +84,6 @@ def _staged_text(user_data: str, name: str) -> str:
 
 
 # -- Keeps the cluster's keys in its directory. No verb deletes them on a machine without that.
-
-# Prints secrets.json if it has the cluster key, as `cluster_secrets.has_cluster_key` finds it.
-READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRETS}"""
 
 
 def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> str:

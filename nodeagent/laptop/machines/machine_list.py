@@ -28,6 +28,12 @@ LOGIN = rows.LOGIN
 _MANAGER_NAME = re.compile(r"(.*-)?(manager|master)-?[0-9]*", re.IGNORECASE)
 # But in a new cluster's list without any other server, these names do.
 _SWARM_MANAGER_NAME = re.compile(r"(swarm-)?manager-?[0-9]*", re.IGNORECASE)
+_TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
+_COLOUR = re.compile(r"\x1b\[[0-9;]{0,20}m")
+_OUTPUT_LINE = re.compile(r"[\w-]+ += |to(map|list|set)\(|<<")
+_JSON_START = re.compile(r'\{\s*("|\}|\w|$)|\[\s*([]["{]|$)|"[^"]*\\n"$')
+_YAML_LINE = re.compile(r"""---|\.\.\.|-(\s|$)|("[^"]*"|'[^']*'|[^\s,;]+) *:(\s|$)""")
+_INVENTORY_LINE = re.compile(r"\S+\s+\w+=|\S+\s.*\bansible_\w+ *=")
 
 
 @frozen_dataclass
@@ -252,13 +258,6 @@ def dump(targets: Sequence[Target]) -> str:
 
 
 # -- Recognises the format of a list of machines by its content, and returns its rows.
-
-_TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
-_COLOUR = re.compile(r"\x1b\[[0-9;]{0,20}m")
-_OUTPUT_LINE = re.compile(r"[\w-]+ += |to(map|list|set)\(|<<")
-_JSON_START = re.compile(r'\{\s*("|\}|\w|$)|\[\s*([]["{]|$)|"[^"]*\\n"$')
-_YAML_LINE = re.compile(r"""---|\.\.\.|-(\s|$)|("[^"]*"|'[^']*'|[^\s,;]+) *:(\s|$)""")
-_INVENTORY_LINE = re.compile(r"\S+\s+\w+=|\S+\s.*\bansible_\w+ *=")
 
 
 def _read_rows(text: str) -> list[Row]:

@@ -22,6 +22,49 @@ from nodeagent.spec.value_types import NODE_NAME_PATTERN, format_value
 _USER = re.compile(r"\w[\w.-]*", re.ASCII)
 # [USER@]HOST[:PORT]. With a port, an IPv6 address is in brackets.
 LOGIN = re.compile(rf"({_USER.pattern}@)?([\w:][\w.:-]*|\[[\w:][\w.:]*\]:[0-9]+)", re.ASCII)
+LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
+# Of the list in a cluster's directory.
+TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")
+
+
+class Kind(enum.Enum):
+    """What a cell holds, as far as its heading or its position says."""
+
+    NAME = enum.auto()
+    MACHINE = enum.auto()  # the name, unless there is a NAME
+    HOST = enum.auto()  # the name if there is no other, and else a host to log in to
+    LOGIN = enum.auto()
+    PUBLIC = enum.auto()
+    PRIVATE = enum.auto()  # the address in the cluster's network
+    ADDRESS = enum.auto()  # of either kind
+    USER = enum.auto()
+    PORT = enum.auto()
+    ROLE = enum.auto()
+    TAGS = enum.auto()  # tags, labels or groups, separated by commas; some may name a role
+    OUTPUT = enum.auto()  # the name of the output or key below which the machine was found
+    OTHER = enum.auto()  # its heading says that it does not matter
+    UNKNOWN = enum.auto()  # it has no heading, and could be several things
+
+
+NAME_KINDS = (Kind.NAME, Kind.MACHINE, Kind.HOST)
+ADDRESS_KINDS = (Kind.LOGIN, Kind.PUBLIC, Kind.PRIVATE, Kind.ADDRESS)
+
+
+class Cell(NamedTuple):
+    kind: Kind
+    text: str
+
+
+@frozen_dataclass
+class Row:
+    """All that a list says about one machine."""
+
+    line: int | None  # counted from 1; None in JSON, YAML and Terraform's outputs
+    cells: Sequence[Cell]
+    is_in_own_table: bool = False  # it is below TABLE_HEADINGS
+
+    def texts(self, kind: Kind) -> list[str]:
+        return [cell.text for cell in self.cells if cell.kind is kind and cell.text]
 
 
 @frozen_dataclass
@@ -368,32 +411,11 @@ def _role_by_name(machine: ListedMachine, states_servers: bool) -> ListedRole:
 
 # -- Recognises what a column holds by its heading, and likewise a key or a variable by its name.
 
-# Of the list in a cluster's directory.
-TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")
 # Headings are compared in lower case and without separators, so that `Public IPv4`, `PublicIPv4`
 # and `public_net.ipv4.ip` are alike. One with any further word, as `gateway_ip`, is Kind.OTHER.
 _MACHINE = "(node|server|machine|droplet|instance|vm|vps)"
 _ADDRESS = "(ip|add?ress?e?|addr)"
 _FILLER = f"({_MACHINE}|{_ADDRESS}|host|v[46]|net|network|swarm|docker|main|primary|s|[0-9])*"
-
-
-class Kind(enum.Enum):
-    """What a cell holds, as far as its heading or its position says."""
-
-    NAME = enum.auto()
-    MACHINE = enum.auto()  # the name, unless there is a NAME
-    HOST = enum.auto()  # the name if there is no other, and else a host to log in to
-    LOGIN = enum.auto()
-    PUBLIC = enum.auto()
-    PRIVATE = enum.auto()  # the address in the cluster's network
-    ADDRESS = enum.auto()  # of either kind
-    USER = enum.auto()
-    PORT = enum.auto()
-    ROLE = enum.auto()
-    TAGS = enum.auto()  # tags, labels or groups, separated by commas; some may name a role
-    OUTPUT = enum.auto()  # the name of the output or key below which the machine was found
-    OTHER = enum.auto()  # its heading says that it does not matter
-    UNKNOWN = enum.auto()  # it has no heading, and could be several things
 
 
 _HEADINGS = {
@@ -429,29 +451,6 @@ def says_address(heading: str) -> bool:
 
 
 # -- Rows and cells, to which every format is reduced.
-
-LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
-
-
-NAME_KINDS = (Kind.NAME, Kind.MACHINE, Kind.HOST)
-ADDRESS_KINDS = (Kind.LOGIN, Kind.PUBLIC, Kind.PRIVATE, Kind.ADDRESS)
-
-
-class Cell(NamedTuple):
-    kind: Kind
-    text: str
-
-
-@frozen_dataclass
-class Row:
-    """All that a list says about one machine."""
-
-    line: int | None  # counted from 1; None in JSON, YAML and Terraform's outputs
-    cells: Sequence[Cell]
-    is_in_own_table: bool = False  # it is below TABLE_HEADINGS
-
-    def texts(self, kind: Kind) -> list[str]:
-        return [cell.text for cell in self.cells if cell.kind is kind and cell.text]
 
 
 def ip_version(host: str) -> int | None:

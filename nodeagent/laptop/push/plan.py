@@ -28,6 +28,51 @@ from nodeagent.spec.editing import Key, Settings
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
+ADDRESS = ("address",)
+JOIN = ("join",)
+ROLE = ("role",)
+SERVERS = ("servers",)
+_CONSUL_DIGEST = ("consul", "sha256")
+_CONSUL_IMAGE = ("consul", "image")
+# These sections matter only to new machines.
+_IGNORED_SECTIONS = ("agent", "restore")
+# A running cluster cannot change these.
+FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
+PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
+# Narrower than `redact`, so that a plan still shows the change of any other value.
+_URL_PASSWORD = re.compile(r"(://[^/:\s]*:)(?![0-9]{1,5}/)\S*@")
+# With its line, which is not that of the edited file. A push validates it in a temporary directory.
+_NODES_SPEC = re.compile(rf"(?:{paths.SPEC}|(?<![\w/.-]){paths.SPEC.name})(?::[0-9]+)?")
+
+
+@frozen_dataclass
+class SettingDifference:
+    """A setting in which a node differs from the directory. None stands for the default."""
+
+    key: Key
+    on_node: Any
+    in_directory: Any
+
+
+@dataclass
+class Merge:
+    """The result for one node."""
+
+    merged: dict[Key, Any]  # the node's new spec
+    base: dict[Key, Any]  # for the next merge
+    changes: list[SettingDifference] = field(default_factory=list)
+    local_edits: list[SettingDifference] = field(default_factory=list)  # these stay on the node
+    conflicts: list[SettingDifference] = field(
+        default_factory=list
+    )  # both sides have changed these
+    postponed: list[SettingDifference] = field(default_factory=list)  # they are outside the scope
+    adopted: list[Key] = field(default_factory=list)  # the directory now has the node's own edit
+
+    @property
+    def pushed_keys(self) -> list[Key]:
+        """The keys for which the directory asks for something new."""
+        return [*(change.key for change in self.changes), *self.adopted]
+
 
 @frozen_dataclass
 class Release:
@@ -224,44 +269,6 @@ def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
 # the spec that the node was installed with. A value on the node that differs from the base was
 # edited there, and is never replaced unless the owner says so.
 
-ADDRESS = ("address",)
-JOIN = ("join",)
-ROLE = ("role",)
-SERVERS = ("servers",)
-_CONSUL_DIGEST = ("consul", "sha256")
-_CONSUL_IMAGE = ("consul", "image")
-# These sections matter only to new machines.
-_IGNORED_SECTIONS = ("agent", "restore")
-
-
-@frozen_dataclass
-class SettingDifference:
-    """A setting in which a node differs from the directory. None stands for the default."""
-
-    key: Key
-    on_node: Any
-    in_directory: Any
-
-
-@dataclass
-class Merge:
-    """The result for one node."""
-
-    merged: dict[Key, Any]  # the node's new spec
-    base: dict[Key, Any]  # for the next merge
-    changes: list[SettingDifference] = field(default_factory=list)
-    local_edits: list[SettingDifference] = field(default_factory=list)  # these stay on the node
-    conflicts: list[SettingDifference] = field(
-        default_factory=list
-    )  # both sides have changed these
-    postponed: list[SettingDifference] = field(default_factory=list)  # they are outside the scope
-    adopted: list[Key] = field(default_factory=list)  # the directory now has the node's own edit
-
-    @property
-    def pushed_keys(self) -> list[Key]:
-        """The keys for which the directory asks for something new."""
-        return [*(change.key for change in self.changes), *self.adopted]
-
 
 def _merge_specs(
     base: Settings,
@@ -328,10 +335,6 @@ def _assign(settings: dict[Key, Any], key: Key, value: Any) -> None:
 
 
 # -- Words what a push would change on each node, as `push` shows it before it begins.
-
-PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
-# Narrower than `redact`, so that a plan still shows the change of any other value.
-_URL_PASSWORD = re.compile(r"(://[^/:\s]*:)(?![0-9]{1,5}/)\S*@")
 
 
 def describe_plan(plans: Sequence[NodePlan]) -> Iterator[str]:
@@ -420,9 +423,6 @@ def describe_former_storage(plans: Sequence[NodePlan]) -> Iterator[str]:
 
 # -- Refuses a push that could do harm, such as one that changes a fixed key or downgrades Consul.
 
-# A running cluster cannot change these.
-FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
-
 
 def refuse_harmful_changes(
     plans: Sequence[NodePlan], directory: ClusterDirectory, *, is_forced: bool
@@ -510,9 +510,6 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
 
 
 # -- Finds the files in a cluster's directory that a node has its settings from, for errors.
-
-# With its line, which is not that of the edited file. A push validates it in a temporary directory.
-_NODES_SPEC = re.compile(rf"(?:{paths.SPEC}|(?<![\w/.-]){paths.SPEC.name})(?::[0-9]+)?")
 
 
 def describe_sources(directory: ClusterDirectory, plan: NodePlan) -> str:

@@ -52,6 +52,9 @@ from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
+# Only the agent reads these sections of a spec. No daemon, firewall rule or label depends on them.
+_AGENT_SECTIONS = ("backups", "balance", "diagnose", "disk", "reaper", "updates")
+
 
 @frozen_dataclass
 class PushRequest:
@@ -499,9 +502,6 @@ def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[Node
 
 
 # -- Decides in which order a push changes the nodes, and whether it changes them in parallel.
-
-# Only the agent reads these sections of a spec. No daemon, firewall rule or label depends on them.
-_AGENT_SECTIONS = ("backups", "balance", "diagnose", "disk", "reaper", "updates")
 
 
 def _can_run_in_parallel(plans: Sequence[NodePlan]) -> bool:

@@ -31,6 +31,11 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 # -- Reaches the machines that a cluster's directory lists.
 
 T = TypeVar("T")
+RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
+MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
+COMMAND_NOT_FOUND = 127  # the shell's exit code
+_ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
+log = logging.getLogger(__name__)
 
 
 @frozen_dataclass
@@ -94,12 +99,6 @@ class RemoteCluster:
 #
 # The machines may have an earlier release. So callers send only options that 0.2.0 knows, under the
 # names that they had there, and need only the JSON keys that it prints.
-
-RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
-MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
-COMMAND_NOT_FOUND = 127  # the shell's exit code
-_ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
-log = logging.getLogger(__name__)
 
 
 class RemoteCommandFailed(HostError):

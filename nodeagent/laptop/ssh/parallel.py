@@ -11,6 +11,19 @@ from nodeagent.laptop.machines.machine_list import Target
 # -- Works on several machines at a time, for all of the laptop's verbs.
 
 MAX_PARALLEL = 16  # machines
+HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
+CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
+READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
+# A block can end by itself, as when an address comes late, or while Consul caches a token as
+# unknown (30 s).
+BLOCKED_TIMEOUT_S = 60.0
+LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
+ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
+RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
+COMMAND_TIMEOUT_S = 60.0  # for a read-only command
+PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --timeout`
+INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
+SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
 T = TypeVar("T")
 
 
@@ -26,21 +39,3 @@ def in_parallel(action: Callable[[Target], T], targets: Sequence[Target]) -> lis
         finally:
             for call in calls[MAX_PARALLEL:]:
                 call.cancel()
-
-
-# -- How long the laptop's verbs wait for a machine's login, its installation and its commands.
-
-HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
-CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
-
-READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
-# A block can end by itself, as when an address comes late, or while Consul caches a token as
-# unknown (30 s).
-BLOCKED_TIMEOUT_S = 60.0
-LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
-ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
-RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
-COMMAND_TIMEOUT_S = 60.0  # for a read-only command
-PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --timeout`
-INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
-SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
