@@ -177,7 +177,7 @@ def run_command(cluster: RemoteCluster, machine: Target, *words: str) -> str:
 
 
 def relay_command(cluster: RemoteCluster, machine: Target, *words: str) -> int:
-    """As `run_command`, for one whose refusals have several lines: print all, and return its code."""
+    """Run a command whose refusals have several lines; print them, and return its exit code."""
     result = _call_command(cluster, machine, words)
     if output := result.output + result.errors:
         say_output(cluster, machine, output)
