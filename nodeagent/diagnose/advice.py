@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import CLOCK
 from nodeagent.diagnose.engine.data_root import UNRESTARTED
-from nodeagent.diagnose.engine.facts import INFO, OPTIONS_FILE
+from nodeagent.diagnose.engine.facts import OPTIONS_FILE, options_in, running_options
 from nodeagent.shared.findings import Facts, Verdict
 from nodeagent.shared.fixes import Fix, safe
 
@@ -74,9 +74,7 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
 
 def _containers_lost_in_restart(facts: Facts) -> list[str]:
     """Return the containers that stop with the Engine and are not started with it."""
-    options = facts.known_object(INFO).get("options") or {}
-    if not options:
-        options = facts.known_object(OPTIONS_FILE).get("options") or {}
+    options = running_options(facts) or options_in(facts.known(OPTIONS_FILE))
     if options.get("live-restore"):
         return []
     return facts.known(UNRESTARTED) or []

@@ -39,7 +39,7 @@ class CloudInit(TypedDict, total=False):
 
 def _cloud_init_status(context: Context) -> CloudInit:
     """Read cloud-init's own files: `cloud-init status` would take a second."""
-    status_text = context.read_text("/run/cloud-init/status.json")
+    status_text = context.read_text(STATUS_FILE)
     status = parse_json_object(status_text).get("v1", {})
     stages = {name: stage for name, stage in status.items() if isinstance(stage, dict)}
     errors = []

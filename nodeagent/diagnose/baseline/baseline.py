@@ -47,23 +47,13 @@ class Baseline:
     passed_probes: tuple[str, ...] = ()  # the names of active probes
 
 
-@frozen_dataclass
-class BaselineChanges:
-    """How this node differs from the baseline."""
+class BaselineDiff(TypedDict):
+    """How this node differs from the baseline. The keys are part of the format of bundles."""
 
-    baseline_at: float  # in s since 1970
-    peer: str  # the node whose baseline it is; "" for this node's own
+    well_at: float  # the baseline's time, in s since 1970; 0 if there is no baseline
+    sibling: str  # the peer whose baseline it is; "" for this node's own
     since: list[ReportedChange]
     earlier: list[ReportedChange]  # changes from before the baseline that are still in effect
-
-
-class BaselineDiff(TypedDict):
-    """`BaselineChanges` as JSON. The keys are part of the format of bundles."""
-
-    well_at: float  # 0 if there is no baseline
-    sibling: str
-    since: list[ReportedChange]
-    earlier: list[ReportedChange]
 
 
 NO_CHANGES: BaselineDiff = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
@@ -143,14 +133,6 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
     earlier = [change for change in earlier if change["topic"]]
     diff["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
     return diff
-
-
-def _read_changes(facts: Facts) -> BaselineChanges | None:
-    """Return how the node differs from its baseline; None if it has none, or that is not known."""
-    diff = facts.known(CHANGES)
-    if not diff or not diff["well_at"]:
-        return None
-    return BaselineChanges(diff["well_at"], diff["sibling"], diff["since"], diff["earlier"])
 
 
 CHANGES = FactSource("changes", _diff_from_baseline, is_slow=True)
@@ -295,8 +277,8 @@ def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
     One change makes one finding: a fault in the layer `use` counts as explained if an earlier
     fault has the same likely cause.
     """
-    changes = _read_changes(facts)
-    if changes is None:
+    diff = facts.known(CHANGES)
+    if not diff or not diff["well_at"]:
         return verdict
     results = []
     check_by_cause: dict[str, str] = {}  # the first check that each change has made fail
@@ -305,7 +287,7 @@ def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
         if finding is None or not result.is_fault or result.check.id == "use.aside":
             results.append(result)
             continue
-        suspects = _find_suspects(result, finding, changes)
+        suspects = _find_suspects(result, finding, diff)
         cause = ""
         if _is_about_other_nodes(finding, facts):
             suspects = [each for each in _named(suspects) if each.change["topic"] == "swarm"]
@@ -318,7 +300,7 @@ def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
             continue
         if cause and (result.status == "fail" or result.check.layer == "use"):
             check_by_cause.setdefault(cause, result.check.id)
-        results.append(replace(result, finding=_with_suspects(finding, suspects, changes)))
+        results.append(replace(result, finding=_with_suspects(finding, suspects, diff)))
     return replace(verdict, results=tuple(results))
 
 
@@ -347,13 +329,13 @@ def _named(suspects: Sequence[Suspect]) -> list[Suspect]:
     return [suspect for suspect in suspects if suspect.likelihood == Likelihood.NAMED]
 
 
-def _find_suspects(result: Result, finding: Finding, changes: BaselineChanges) -> list[Suspect]:
+def _find_suspects(result: Result, finding: Finding, diff: BaselineDiff) -> list[Suspect]:
     """Return the changes that may have caused a result's finding, the likeliest first."""
     names = (*finding.keywords.split(), finding.service, *finding.nodes)
     quoted_names = [f'"{name}"' for name in names]  # see _is_named_in
     finding_text = " ".join((finding.cause, *finding.evidence, *quoted_names))
     dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
-    suspects = _rank_changes(changes.since, f"{finding_text} {dependencies}", _topics_for(result))
+    suspects = _rank_changes(diff["since"], f"{finding_text} {dependencies}", _topics_for(result))
     if result.check.layer != "unit":
         return suspects
     # A daemon that ends closes its ports, so one counts only if the daemon's error names it.
@@ -362,23 +344,21 @@ def _find_suspects(result: Result, finding: Finding, changes: BaselineChanges) -
     ]
     if not _named(suspects):
         # A daemon reads its files only at its start, so a change before the baseline may show now.
-        return _rank_changes(changes.earlier[::-1], finding_text, ())[:1] + suspects
+        return _rank_changes(diff["earlier"][::-1], finding_text, ())[:1] + suspects
     return suspects
 
 
-def _with_suspects(
-    finding: Finding, suspects: Sequence[Suspect], changes: BaselineChanges
-) -> Finding:
+def _with_suspects(finding: Finding, suspects: Sequence[Suspect], diff: BaselineDiff) -> Finding:
     """Return the finding with likely suspects before its own evidence, and the others after it."""
     before: list[str] = []
     after: list[str] = []
     for suspect in suspects[:MAX_LINKED_CHANGES]:
         lines = after if suspect.likelihood == Likelihood.POSSIBLE else before
-        lines.append(_evidence_line(suspect.change, changes))
+        lines.append(_evidence_line(suspect.change, diff))
     if len(suspects) > MAX_LINKED_CHANGES:
         after.append(f"{len(suspects) - MAX_LINKED_CHANGES} more changes may have caused it")
     look = finding.look
-    if any(suspect.change in changes.since for suspect in suspects):
+    if any(suspect.change in diff["since"] for suspect in suspects):
         look += ("nodeagent changes",)
     return replace(finding, evidence=(*before, *finding.evidence, *after), look=look)
 
@@ -463,9 +443,9 @@ def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     return bool(re.search(pattern, finding_text))
 
 
-def _evidence_line(change: ReportedChange, changes: BaselineChanges) -> str:
-    if changes.peer:
-        return f"unlike on {changes.peer}, which is healthy: {change['sentence']}"
+def _evidence_line(change: ReportedChange, diff: BaselineDiff) -> str:
+    if diff["sibling"]:
+        return f"unlike on {diff['sibling']}, which is healthy: {change['sentence']}"
     if change["at"]:
         return f"changed at {format_time(change['at'])}: {change['sentence']}"
-    return f"changed since {format_time(changes.baseline_at)}: {change['sentence']}"
+    return f"changed since {format_time(diff['well_at'])}: {change['sentence']}"

@@ -212,16 +212,6 @@ def _consequences(usage: Usage) -> CheckPatterns:
 #
 # On a healthy node, the sources read counters and the ends of logs, and return nothing. Processes
 # are gone through only where a counter is near its limit, or an error in a log points to one.
-#
-# | file | contents |
-# |---|---|
-# | `counters.py` | the kinds of limits, and the record of one's use |
-# | `counters.py` | recent errors that point to a limit |
-# | `measurements.py` | limits of the machine and of its users |
-# | `measurements.py` | limits of cgroups and of processes |
-# | `measurements.py` | tmpfs, /dev/shm and volumes |
-# | `measurements.py` | the Engine's address pools and bridge networks |
-# | `counters.py` | reads counters, and names holders |
 
 MAX_CONTAINERS = 32  # whose counters are read, unless with --deep
 

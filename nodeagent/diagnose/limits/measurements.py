@@ -484,7 +484,7 @@ def _open_files(context: Context, program: Program) -> Iterator[Usage]:
         slots = counters.find_number(
             r"^FDSize:\s+(\d+)", counters.read(context, f"/proc/{pid}/status")
         )
-        used = len(counters.list_descriptors(context, pid)) if is_near(slots, limit) else 0
+        used = _count_descriptors(context, pid) if is_near(slots, limit) else 0
         if is_near(used, limit):
             yield Usage(
                 kind="open-files",
@@ -504,16 +504,12 @@ def _memory_maps(context: Context, program: Program) -> Iterator[Usage]:
     error = find_error(context, "maps", program.writer)
     if not error:
         return
-    setting = LIMITS["maps"].setting
-    limit = counters.read_number(context, counters.sysctl_path(setting))
+    limit = _read_limit(context, "maps")
     for pid in _processes(context, program):
         used = counters.read(context, f"/proc/{pid}/maps", counters.MAX_TABLE_BYTES).count("\n")
         if is_near(used, limit):
             holders = counters.describe_holders(context, {pid: used})
-            source = f"sysctl {setting}"
-            yield Usage(
-                kind="maps", limit=limit, used=used, source=source, holders=holders, error=error
-            )
+            yield replace(_make_usage(context, "maps", used, limit), holders=holders, error=error)
             return
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network
 from typing import TypedDict, cast
@@ -45,10 +44,8 @@ def _interfaces(context: Context) -> NetworkInterfaces:
 
 def interface_addresses(interfaces: NetworkInterfaces | None) -> list[str]:
     """Return the addresses of all interfaces, without prefix lengths."""
-    listed = (
-        [interface["addresses"] for interface in interfaces["cards"].values()] if interfaces else []
-    )
-    return [address.partition("/")[0] for address in itertools.chain(*listed)]
+    cards = interfaces["cards"].values() if interfaces else ()
+    return [without_prefix(address) for card in cards for address in card["addresses"]]
 
 
 def read_own_address(context: Context) -> tuple[str, str]:
