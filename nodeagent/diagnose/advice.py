@@ -1,8 +1,8 @@
 """Keeps the fixes that `diagnose` prints from doing harm, whichever check they come from.
 
-People paste these commands unchanged: while the cause is still there, twice, or for another cause
-with the same symptom. tests/unit/diagnose/test_advice.py has the rules that all of them
-follow.
+People paste these commands unchanged. They may run one while the cause is still present, run it
+twice, or run it for a different cause with the same symptom. tests/unit/diagnose/test_advice.py
+lists the rules that every fix follows.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ CHECK_CONFIG = f"nodeagent diagnose --only '{ENGINE_CONFIG_CHECKS}'"
 def move_away_command(facts: Facts, path: object) -> Fix:
     """Return a command that renames a file or directory, and never overwrites anything.
 
-    The timestamp in the new name is fixed here and not by the shell. So a second run of the command
-    finds the name taken, and leaves alone whatever has been created at the old path since.
+    The timestamp in the new name is fixed here and not by the shell. A second run of the command
+    therefore finds the name taken, and does not touch what has been created at the old path since.
     """
     clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
@@ -39,13 +39,13 @@ def move_away_command(facts: Facts, path: object) -> Fix:
 
 
 def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Facts) -> Verdict:
-    """Return the verdict without fixes that would take a running Engine down for good.
+    """Return the verdict without fixes that would stop a running Engine that cannot start again.
 
     If the Engine would not start with its configuration, a fix that stops or restarts it is
     left out, and the evidence says why. If a restart would stop containers that nothing
     starts again, the fix starts them afterwards.
 
-    `config_verdict` is that of ENGINE_CONFIG_CHECKS, whichever checks the user has selected.
+    `config_verdict` is the verdict of ENGINE_CONFIG_CHECKS, whichever checks the user selected.
     """
     if not facts.is_active(paths.ENGINE_UNIT):
         return verdict

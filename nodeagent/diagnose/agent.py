@@ -39,9 +39,9 @@ from nodeagent.shared.fixes import restarts, safe
 from nodeagent.shared.reason_codes import POSTPONED_CODES
 from nodeagent.shared.reports.node_status import describe_step
 
-# -- Checks that nodeagent's program and files are as installed, and that only root can read keys.
+# -- Installed files and keys
 
-# Files with keys or tokens. cloud-init keeps copies of the user-data, in which there are some, too.
+# Files that contain keys or tokens. So do cloud-init's copies of the user-data (USER_DATA).
 PRIVATE_FILES = (
     paths.SPEC.parent,
     paths.SECRETS,
@@ -55,7 +55,7 @@ PRIVATE_FILES = (
     paths.ENGINE_REQUEST,
     paths.ENGINE_SIGNED,
 )
-# What root's programs read or run, and only root may change: files, and all files in directories.
+# Files that root's programs read or run, and that only root may change, as shell patterns.
 ROOT_OWNED_FILES = (
     "/etc/hosts",
     f"{paths.MACHINE_ID}",
@@ -77,7 +77,7 @@ USER_DATA = "/var/lib/cloud/instances/*/user-data.txt*"
 
 
 def _private_file_modes(context: Context) -> dict[str, list[int]]:
-    """Return mode and owner's uid of each file that is for root alone, as far as it is there."""
+    """Return the mode and the owner's uid of each existing file that only root may read."""
     modes = {}
     names = [str(path) for path in PRIVATE_FILES]
     names += context.probes.glob(USER_DATA)
@@ -89,7 +89,7 @@ def _private_file_modes(context: Context) -> dict[str, list[int]]:
 
 
 def _files_writable_by_others(context: Context) -> dict[str, list[int]]:
-    """Return mode and owner's uid of each of our files that others than root can change."""
+    """Return the mode and the owner's uid of each of our files that other users can change."""
     return {
         path: [file.mode, file.uid]
         for path, file in context.files(*ROOT_OWNED_FILES).items()
@@ -149,7 +149,7 @@ def _check_secrets(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_installed_files(facts: Facts) -> Iterator[Finding]:
-    """Find files of `install` that were changed, and those that other users could change."""
+    """Find installed files that were modified, and files that other users could modify."""
     steps = facts.if_collected(STEPS, [])
     for step in steps:
         if step["name"] == "install":
@@ -172,7 +172,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks that the agent holds its lock, signals its watchdog, and runs the installed program.
+# -- Lock, watchdog and version
 
 INSTALL_RESTART_S = 60.0  # `install` restarts the agent within this time
 MAX_WATCHDOG_SILENCE_S = 90.0  # WatchdogSec= is 60, and killing the agent takes a while
@@ -188,9 +188,9 @@ def _is_agent_active(facts: Facts) -> bool:
 
 
 def _check_lock(facts: Facts) -> Iterator[Finding]:
-    """Find another process that has the agent's lock while the agent waits for it.
+    """Find another process that holds the agent's lock while the agent waits for it.
 
-    Commands such as `nodeagent apply` take the lock for a round, so that alone is no fault.
+    Commands such as `nodeagent apply` take the lock for one round, so that alone is not a fault.
     """
     holder = facts[AGENT]["lock_holder"]
     agent_pid = int(_agent_unit(facts).get("MainPID") or 0)
@@ -225,8 +225,8 @@ def _check_watchdog(facts: Facts) -> Iterator[Finding]:
 def _check_version(facts: Facts) -> Iterator[Finding]:
     """Find an agent whose process is older than the installed program.
 
-    `install` writes the program only if it differs, and then restarts the agent. So a program that
-    is much newer than the process has not been started.
+    `install` writes the program only if it differs, and then restarts the agent. If the program is
+    much newer than the process, that restart has not happened.
     """
     clock = facts[CLOCK]
     booted_at = clock["now"] - clock["uptime_s"]
@@ -243,10 +243,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks by the agent's status that it is not silent, blocked, without progress, or paused.
-#
-# These checks come late in the order. An agent that waits is nearly always the consequence of
-# something that an earlier check has found, so ag.status reports only what nothing else explains.
+# -- Agent status
 
 MAX_LINE_LENGTH = 200  # characters, of evidence that quotes a step or a log
 MAX_STUCK_S = 120.0  # how long the agent may wait for the same thing
@@ -263,7 +260,7 @@ def _check_paused(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_status_written(facts: Facts) -> Iterator[Finding]:
-    """Find an agent that runs but has written no status file. That is in /run, so none is stale."""
+    """Find a running agent without a status file. The file is in /run, so it cannot be stale."""
     if _is_agent_active(facts) and not facts[STATUS]:
         yield failure(
             cause="the agent runs and has written no status since this machine booted",
@@ -279,6 +276,9 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
     A blocked step needs an operator, so it is reported at once. Waiting and failing may be
     transient, so they are reported only when the agent's last status shows that they have
     persisted.
+
+    This check comes late in the order. An agent that waits is nearly always the consequence of a
+    fault that an earlier check has found, so it reports only what nothing else explains.
     """
     steps = _unfinished_steps(facts)
     for step in steps:
@@ -330,7 +330,7 @@ def _last_log_lines(facts: Facts) -> list[str]:
 
 
 def _role_evidence(facts: Facts, step: str) -> tuple[str, ...]:
-    """Return the spec's role as evidence for the step `role`, which only a changed spec causes."""
+    """Return the spec's role as evidence for the step `role`, which only an edit can block."""
     if step == "role":
         return (f"{paths.SPEC}: role: {facts[SPEC].get('role')}",)
     return ()

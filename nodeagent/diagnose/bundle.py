@@ -1,4 +1,4 @@
-"""A bundle: the facts and the verdict of `diagnose`, redacted, to be judged elsewhere.
+"""A bundle: the facts and the verdict of `diagnose`, redacted, to be checked elsewhere.
 
 It is one JSON object: `format`, `redactions` (how many secrets were redacted, by rule), `verdict`
 as `diagnose --json` prints it, and `facts`, which `diagnose --facts FILE` reads on any machine.
@@ -34,7 +34,7 @@ _CAUSES_WITHOUT_OUTPUT = ("exit-code", "exit-zero", "signal", "killed", "out-of-
 
 
 def write(path: Path, facts: Facts, took_s: float, *, only: Sequence[str], with_logs: bool) -> None:
-    """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
+    """Write the facts and their verdict to a file with mode 0600, or to standard output for `-`."""
     logs = "with applications' logs"
     if not with_logs:
         facts = without_application_logs(facts)
@@ -54,7 +54,7 @@ def write(path: Path, facts: Facts, took_s: float, *, only: Sequence[str], with_
 
 
 def read(path: Path) -> Facts:
-    """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
+    """Return the facts that `--bundle` wrote; raises UsageError if the file is not a bundle."""
     try:
         text = input_file.decode(document.read_bytes(path, file_limits.REPORT))
         return read_facts(text)

@@ -1,7 +1,7 @@
 """Lists every check of `diagnose`, causes before consequences, and every source of facts.
 
-Of two failures, the earlier one in CHECKS is taken for the cause, unless a finding says that it
-explains the other. The order of the modules here must be that of LAYERS in shared/findings.py.
+Of two failures, the earlier one in CHECKS is treated as the cause, unless a finding says that it
+explains the other. CHECKS must follow the order of LAYERS in shared/findings.py.
 
 All sources are read concurrently.
 """
@@ -136,13 +136,11 @@ BASELINE_PROBES = (
 )
 
 
-# -- Checks that `diagnose` can see what it needs, and has a valid spec.
-#
-# These checks come first. Their findings say how far the others can be trusted.
+# -- Preconditions of a diagnosis
 
 
 def _check_root(facts: Facts) -> Iterator[Finding]:
-    """Note that the user is not root. What they may not see is reported as unknown anyway."""
+    """Note that the user is not root. Facts that need root are reported as unknown."""
     if not facts[RUN]["is_root"]:
         yield note(
             cause="without root much of this node cannot be seen",
@@ -172,6 +170,7 @@ def _check_spec(facts: Facts) -> Iterator[Finding]:
     )
 
 
+# These come first, because their findings show how far the other checks can be trusted.
 RUN_CHECKS = (
     Check("run.root", "run", "diagnose is run by root, and sees all it needs", _check_root),
     Check("run.spec", "run", "the spec is there and valid", _check_spec),

@@ -1,4 +1,4 @@
-"""The checks that only a classic Swarm needs: its containers, its Engines' port and store."""
+"""The checks that only a classic Swarm needs: its containers, TLS port and cluster store."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check
 from nodeagent.shared.fixes import restarts, safe
 
-# -- Checks that a classic Swarm's own containers run, and that it lists this node.
+# -- Swarm containers and registration
 
 SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"
 
 
 class SwarmContainer(TypedDict):
     pid: int
-    process: str  # its state: see ProcessFacts in units.py
+    process: str  # its state: see ProcessFacts in units/facts.py
 
 
 def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
-    """Return a classic Swarm's own containers by name, as far as they exist."""
+    """Return a classic Swarm's own containers by name, without those that do not exist."""
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
@@ -58,9 +58,6 @@ def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
 
 
 SWARM_CONTAINERS = FactSource("swarm.containers", _classic_containers)
-
-
-# -- a classic Swarm
 
 
 def _check_containers(facts: Facts) -> Iterator[Finding]:
@@ -85,7 +82,7 @@ def _check_containers(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_registration(facts: Facts) -> Iterator[Finding]:
-    """Find that a classic Swarm's keys in Consul lack this Engine, or a primary manager."""
+    """Find that Consul does not list this Engine, or that the Swarm has no primary manager."""
     record = facts[SWARM_RECORD]
     own_address = facts[INTERFACES]["address"]
     if facts[MODE] != "classic" or "registered" not in record:
@@ -106,11 +103,11 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks the drop-in and the mutual TLS port that an Engine has in a classic Swarm.
+# -- Drop-in and TLS port
 
 
 class ClassicPort(TypedDict, total=False):
-    """What the step `port` does not see of an Engine in a classic Swarm; nothing in any other."""
+    """What the step `port` cannot see of a classic Swarm's Engine; empty in a native Swarm."""
 
     is_token_in_use: bool  # the running Engine uses the Consul token that is on the disk
     certificate: JsonObject  # as `Probes.certificates` describes it; {} if it cannot be read
@@ -140,10 +137,10 @@ CLASSIC_PORT = FactSource("engine.port", _classic_port)
 
 
 def _check_drop_in(facts: Facts) -> Iterator[Finding]:
-    """Find a docker.service that does not run as our drop-in says, in a classic Swarm.
+    """Find, in a classic Swarm, that nodeagent's drop-in for docker.service is not in effect.
 
-    The drop-in gives the Engine its token for Consul and its port, and has it wait for Consul
-    before it starts.
+    The drop-in gives the Engine its Consul token and its port, and makes it wait for Consul before
+    it starts.
     """
     if not facts[CLASSIC_PORT]:
         return
@@ -173,7 +170,7 @@ def _check_drop_in(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_tls_port(facts: Facts) -> Iterator[Finding]:
-    """Find what keeps the managers of a classic Swarm from this Engine's mutual TLS port.
+    """Find why the managers of a classic Swarm cannot reach this Engine's mutual TLS port.
 
     Without the port, the Swarm cannot use this node, although its Engine runs.
     """
@@ -198,13 +195,13 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
         yield replace(finding, evidence=(*finding.evidence, files))
 
 
-# -- Checks that the Engine of a classic Swarm reaches its cluster store in Consul.
+# -- Cluster store
 
 RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over
 
 
 def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
-    """Find what keeps the Engine of a classic Swarm from its cluster store in Consul.
+    """Find why the Engine of a classic Swarm cannot reach its cluster store in Consul.
 
     Overlay networks are stored there. Without it, the Engine sees only its local networks.
     """

@@ -30,15 +30,15 @@ class CloudInit(TypedDict, total=False):
     is_installed: bool
     is_disabled: bool
     is_over: bool
-    stage: str | None  # the one that runs now; None between and after them
+    stage: str | None  # the running stage; None between stages and after the last
     datasource: str
     errors: list[str]  # each `STAGE: ERROR`
     is_userdata_refused: bool
-    instance: str  # the provider's name of this machine
+    instance: str  # the provider's id for this machine
 
 
 def _cloud_init_status(context: Context) -> CloudInit:
-    """Read cloud-init's own files: `cloud-init status` would take a second."""
+    """Read cloud-init's own files, because `cloud-init status` would take a second."""
     status_text = context.read_text(STATUS_FILE)
     status = parse_json_object(status_text).get("v1", {})
     stages = {name: stage for name, stage in status.items() if isinstance(stage, dict)}
@@ -107,7 +107,7 @@ def _check_disabled(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_status(facts: Facts) -> Iterator[Finding]:
-    """Find errors of cloud-init itself, and a run that does not end.
+    """Find errors of cloud-init itself, and a run that does not finish.
 
     A script deadlocks if it starts a unit that is ordered after cloud-init, so the evidence lists
     systemd's jobs.

@@ -1,13 +1,13 @@
 """Collects the facts for `diagnose` from many sources, concurrently and in bounded time.
 
-A `FactSource` has a name and a function that takes a `Context` and returns plain JSON. Each
-subject's folder declares its own, checks.py lists them all, and `collect` runs each in its own
+A `FactSource` has a name, and a function that takes a `Context` and returns plain JSON. Each
+subject declares its own sources, checks.py lists them all, and `collect` runs each in its own
 thread. A fact that is not available in time is unknown, which is not an error: the command must
-answer on a machine where half of everything hangs.
+answer even on a machine where many programs hang.
 
-Collecting must leave nothing changed; only diagnose/use/start.py creates a container, which ends
-at once and is removed. Above all, nothing may connect to the socket of a unit that is down, because
-systemd would start the unit: ask the Engine with `query_engine`.
+Collecting must not change the machine. The only exception is use/start.py, which creates a
+container that exits immediately and is removed. Above all, no source may connect to the socket of
+an inactive unit, because systemd would start the unit. Use `query_engine` to query the Engine.
 """
 
 from __future__ import annotations
@@ -40,6 +40,11 @@ Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
 ReportStep = Callable[[JsonObject], object]  # is called with each step's result
 QuerySteps = Callable[[ReportStep], object]
 
+# How long `diagnose` waits for all its facts. The timeouts of single probes are in machine/probes/.
+TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
+SYSTEMD_TIMEOUT_S = 2.0  # for the units, which are read first; slow while containers start
+SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
+DEEP_TIMEOUT_S = 28.0  # for `diagnose --deep`, which stays below 30 s
 
 # All units on which a node depends, and the properties that some source or check uses.
 UNIT_NAMES = (
@@ -81,7 +86,7 @@ UNIT_PROPERTIES = (
 
 @frozen_dataclass(kw_only=True)
 class Comparison:
-    """What the node is compared with, if not simply its own baseline."""
+    """Options for comparing the node with something other than its own baseline."""
 
     peer: BaselineDigest | None = None  # `diagnose --like`
     ignores_baseline: bool = False  # compare with nothing: the present state is intended
@@ -89,7 +94,7 @@ class Comparison:
 
 
 class Context:
-    """What every source is given: the probes, and the data that several sources share.
+    """The argument of every source: the probes, and the data that several sources share.
 
     Sources run concurrently, so whatever is slow to read is read once and cached. Methods raise
     HostError or PermissionError, as the probes do.
@@ -117,7 +122,7 @@ class Context:
         return self._read_once(read, lambda: read(self))
 
     def output(self, *command: str) -> str:
-        """Return what a program prints, which is run only once for all sources."""
+        """Return the output of a command, which is run only once for all sources."""
         return self._read_once(command, lambda: self.probes.run(*command))
 
     def _read_once(self, key: object, read: Callable[[], Value]) -> Value:
@@ -155,7 +160,7 @@ class Context:
 
     @property
     def mode(self) -> str:
-        """Which Swarm this node is in: native | classic; "" for none yet."""
+        """The Swarm mode of this node: native | classic; "" if it has not joined a Swarm yet."""
         return self.read_text(paths.SWARM_MODE).strip()
 
     @property
@@ -169,8 +174,8 @@ class Context:
     def load_spec(self) -> Spec:
         """Return the spec, completed with the provider's metadata and with Consul's runtime.
 
-        The runtime is chosen as in agent/steps/consul_binary.py, as far as the probes
-        can see. Raises SpecError.
+        The runtime is chosen as in agent/steps/consul_binary.py, from what the probes can see.
+        Raises SpecError.
         """
         spec = load(paths.SPEC, Spec)
         metadata = self.probes.read(str(paths.METADATA))
@@ -184,9 +189,9 @@ class Context:
 
     @functools.cached_property
     def spec(self) -> Spec | None:
-        """The node's spec as the agent uses it, with the address that this node keeps.
+        """The node's spec as the agent uses it, with this node's pinned address.
 
-        None if the spec is missing or invalid: the source `spec` says which.
+        None if the spec is missing or invalid: the source `spec` reports why.
         """
         try:
             spec = self.load_spec()
@@ -202,7 +207,7 @@ class Context:
 
     @property
     def units(self) -> dict[str, UnitProperties]:
-        """UNIT_PROPERTIES of each of UNITS, by the unit's name.
+        """UNIT_PROPERTIES of each of UNIT_NAMES, by the unit's name.
 
         One call of systemctl serves all sources.
         """
@@ -223,7 +228,7 @@ class Context:
         return {unit["Id"]: unit for unit in units if unit.get("Id")}
 
     def unit(self, name: str) -> UnitProperties:
-        """Return the properties of one of UNITS; {} if systemd did not list it."""
+        """Return the properties of one of UNIT_NAMES; {} if systemd did not list it."""
         return self.units.get(name, {})
 
     def is_active(self, unit: str) -> bool:
@@ -233,7 +238,7 @@ class Context:
     def journal(self, *matches: str, lines: int, form: str = "cat") -> list[str]:
         """Return the last lines of the journal since boot, oldest first.
 
-        `matches` are options and matches of journalctl(1), and `form` is the one of its option -o.
+        `matches` are options and matches of journalctl(1), and `form` is its output format (-o).
         """
         options = ("-n", str(lines), "-o", form, "--no-pager", "-q")
         try:
@@ -293,7 +298,7 @@ def collect(
     context: Context,
     is_enough: Callable[[Facts], bool] = lambda _: True,
 ) -> Facts:
-    """Read all sources concurrently. One that fails or is late is unknown, with the reason.
+    """Read all sources concurrently. A source that fails or is late is unknown, with the reason.
 
     They share one time limit: TOTAL_TIMEOUT_S, or longer on a busy machine. Slow sources get until
     SLOW_TIMEOUT_S, unless `is_enough` accepts the facts that are known by then.
@@ -368,7 +373,7 @@ def _read_source(source: FactSource[Any], context: Context, readings: queue.Queu
     readings.put((source.name, value, problem))
 
 
-# -- Facts that nearly every check needs: the user, the time, units, spec, status and identity.
+# -- Common facts
 
 RUN = FactSource("run", lambda context: {"is_root": context.probes.is_root()})
 HOST_NAME = FactSource("host.name", lambda context: context.probes.hostname())
@@ -377,7 +382,7 @@ MODE = FactSource("mode", lambda context: context.mode)
 
 
 class SpecFacts(TypedDict, total=False):
-    """What checks need of the spec, by its own keys; or only `problem`."""
+    """The parts of the spec that checks need, or only `problem` if the spec is unusable."""
 
     problem: str  # why it cannot be used; "" if it can
     is_missing: bool  # the problem is that there is no such file
@@ -393,16 +398,16 @@ class SpecFacts(TypedDict, total=False):
 
 
 class AgentStatus(TypedDict, total=False):
-    """What checks read of the agent's last status (agent/status.py)."""
+    """The fields of the agent's last status that checks read (agent/status.py)."""
 
     state: str
     sentence: str
-    step: str  # the one that the message is about; "" on a ready node
-    code: ReasonCode  # that step's
+    step: str  # the step that `sentence` is about; "" on a ready node
+    code: ReasonCode  # of that step
     paused: str  # since when, by whom and why
     began: float  # in s since 1970, as `updated` is
     updated: float
-    ready_s: float | None  # how long it took; None: it has not been ready yet
+    ready_s: float | None  # how long it took to become ready; None: it has not been ready yet
     steps: dict[str, Any]  # each like a StepFacts of steps.py
 
 
@@ -422,7 +427,7 @@ def _spec_facts(context: Context) -> SpecFacts:
         spec = context.load_spec()
     except SpecError as error:
         return {"problem": error.message}
-    # `provider=…` is for a cloud's API, and has a token of it.
+    # A `provider=…` entry is for a cloud's API, and contains a token for it.
     addresses_to_join = [entry for entry in spec.join if not entry.startswith("provider=")]
     return {
         "problem": "",
@@ -444,7 +449,7 @@ def read_agent_status(context: Context) -> AgentStatus:
 
 
 def _backup_summary(context: Context) -> str:
-    """Return what the agent has last heard of the cluster's backups, for `Summary.parse`."""
+    """Return the agent's latest summary of the cluster backups, for `BackupSummary.parse`."""
     return context.read_text(paths.BACKUP_SUMMARY)
 
 
@@ -459,7 +464,7 @@ BACKUPS = FactSource("backups", _backup_summary)
 
 
 def _identity_record(context: Context) -> JsonObject:
-    """Return what this node recorded of the machine that it is on; {} before the first time."""
+    """Return the node's record of the machine that it runs on; {} if none has been written."""
     text = context.probes.read(str(paths.IDENTITY))
     if not text:
         return {}
@@ -473,11 +478,3 @@ IDENTITY = FactSource("identity", _identity_record)
 
 
 SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, BACKUPS, IDENTITY)
-
-
-# -- How long `diagnose` waits for all its facts; machine/probes/ has the limits of single probes.
-
-TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
-SYSTEMD_TIMEOUT_S = 2.0  # before that; systemd is slow while containers start
-SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
-DEEP_TIMEOUT_S = 28.0  # likewise below 30 s, for `diagnose --deep`

@@ -1,4 +1,4 @@
-"""Diagnoses this node, and leaves it as it was: collects its facts, and runs the checks on them.
+"""Diagnoses this node without changing it: collects its facts, and runs the checks on them.
 
 `nodeagent diagnose` calls this module, and so does the job that records the baseline.
 shared/reports/diagnose_report.py formats the verdict.
@@ -35,8 +35,8 @@ def collect_facts(
     """Collect the facts of this machine, with anything that looks like a secret redacted.
 
     This takes up to 2 s if one of the checks in `only` fails. Otherwise, an active probe that waits
-    for another machine gets up to 12 s. It always does with `wait_for_all`, which is for a bundle,
-    whose reader cannot collect again.
+    for another machine gets up to 12 s. With `wait_for_all` it always gets that long. That is for a
+    bundle, whose reader cannot collect the facts again.
     """
 
     def is_enough(facts: Facts) -> bool:
@@ -49,7 +49,7 @@ def collect_facts(
             return False
         return verdict.outcome in ("fail", "converging") or not verdict.count("unknown")
 
-    # A third of the checks need this. Beside all other sources, systemd would often answer late.
+    # A third of the checks need the units. Under the load of all sources, systemd is often late.
     with contextlib.suppress(HostError):  # it is cached, and each source reports it
         _ = context.units
     facts = collect(SOURCES, context, lambda facts: not wait_for_all and is_enough(facts))
@@ -60,7 +60,7 @@ def collect_facts(
 
 
 def without_failures_elsewhere(facts: Facts) -> Facts:
-    """Return the facts by which this node's own health is judged."""
+    """Return the facts without failures on other nodes, to judge this node's own health."""
     sources = dict(facts.sources)
     services = facts.known(SERVICES)
     if services is not None:
@@ -114,9 +114,9 @@ def diagnose_until_stable(
     Facts are collected while the agent runs, without its lock. A file may be missing when it is
     read, and its step may be done a moment later. Together, these facts look like a fault.
 
-    An incomplete result gets one more attempt: a source may have been late only because systemd or
-    the processors were busy for a moment. Without root it would be incomplete again. Return the
-    result of the last call.
+    An incomplete result gets one more attempt, because a source may have been late only because
+    systemd or the CPUs were busy for a moment. Without root it would be incomplete again. Returns
+    the result of the last call.
     """
     for attempt in range(MAX_ATTEMPTS):
         before = _step_states(files)
@@ -137,7 +137,7 @@ def _step_states(files: Files) -> list[str]:
         return []
 
 
-# -- Lists the checks, and reads their pages, for `diagnose --list` and `--explain`.
+# -- `--list` and `--explain`
 
 PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
 

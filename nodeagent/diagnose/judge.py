@@ -6,9 +6,11 @@ One broken part often breaks others. So a finding names the checks whose finding
 the cause that `diagnose` prints in its first line.
 
 Pending work of the agent is `converging`, not a failure, both on a node that is coming up and on
-one where something has just been damaged. So is a fault that is expected to end by itself.
+one where something has just been damaged. So is a fault that is expected to be transient.
 
 This module is pure: facts in, verdict out. It works equally on a bundle from another machine.
+
+The one exception is the source `progress`, which reads whether the node is still coming up.
 """
 
 from __future__ import annotations
@@ -51,7 +53,11 @@ from nodeagent.shared.findings import (
 )
 
 MAX_CAUSE_LENGTH = 200  # characters
-_FAILED_STATUSES = ("fail", "converging", "crash")  # a check that requires such a one is skipped
+_FAILED_STATUSES = (
+    "fail",
+    "converging",
+    "crash",
+)  # a check that requires a check with one of these is skipped
 
 # The checks that fail on a machine that cannot communicate with the rest of its cluster.
 BROKEN_WITHOUT_CLUSTER = ("consul.*", "swarm.*", "eng.port", "eng.clusterstore", "ag.status")
@@ -110,9 +116,9 @@ def _transient_fault(results: Iterable[Result]) -> str:
 
 
 def _starting_service(results: Sequence[Result]) -> str:
-    """Return a service that is starting a task as usual, to follow "waits for"; else "".
+    """Return a service whose task is starting normally, worded to follow "waits for"; else "".
 
-    It keeps the verdict from being `ok`, but hides no warning.
+    Such a service keeps the verdict from being `ok`, but never hides a warning.
     """
     if any(result.is_open for result in results):
         return ""
@@ -139,7 +145,7 @@ def _with_required_ids(checks: Sequence[Check], chosen_ids: set[str]) -> set[str
 
 
 def _run_checks(checks: Iterable[Check], facts: Facts) -> list[Result]:
-    """Run checks in their order, and skip those that require one that has failed."""
+    """Run checks in order, and skip any check that requires a failed check."""
     is_coming_up = _is_coming_up(facts)
     converging_layers = pending_layers(facts) if is_coming_up else layers_to_repair(facts)
     results: list[Result] = []
@@ -166,7 +172,7 @@ def _run_checks(checks: Iterable[Check], facts: Facts) -> list[Result]:
 
 
 def _run_check(check: Check, facts: Facts) -> list[Result]:
-    """Return a result for each finding of a check, or one that says why there is none."""
+    """Return a result for each finding of a check, or a single `ok`, `unknown` or `crash`."""
     results = []
     try:
         for finding in check.judge(facts):
@@ -185,9 +191,10 @@ def _run_check(check: Check, facts: Facts) -> list[Result]:
 
 
 def _with_short_cause(check: Check, finding: Finding) -> Finding:
-    """Cut a cause that quotes a log or a step, and keep more of it as evidence.
+    """Shorten a cause that quotes a log or a step, and keep a longer version as evidence.
 
-    Those of the layer `use` quote both ends of an error, because its reason comes last.
+    Causes in the layer `use` are not shortened: they quote both ends of an error, because its
+    reason comes last.
     """
     if check.layer == "use" or len(finding.cause) <= MAX_CAUSE_LENGTH:
         return finding
@@ -228,7 +235,7 @@ def _escalate_transient_cause(result: Result, results: Sequence[Result]) -> Resu
 def _mark_consequences(results: list[Result]) -> list[Result]:
     """Return the results, with the status `explained` for each that follows from another.
 
-    Such a finding loses its fix, which was made without knowing the cause and may harm.
+    An explained finding loses its fix, which was chosen without knowing the cause and may do harm.
     """
     marked = list(results)
     for position, cause in enumerate(results):
@@ -282,11 +289,7 @@ def _mark_if_muted(result: Result, names: CheckPatterns) -> Result:
     return result
 
 
-# -- Decides whether a node is still coming up, and for how long it may.
-#
-# While it is, a check that needs time to converge is reported as converging, not as failed. If that
-# lasts too long, a broken node looks healthy; if it ends too early, a node that boots slowly looks
-# broken.
+# -- Start-up progress
 
 # Units that a node needs, and that take a while to start.
 SLOW_UNITS = (
@@ -304,7 +307,14 @@ AWAITED_PACKAGES = "apt to install this machine's packages"
 
 
 class StartupProgress(TypedDict, total=False):
-    is_coming_up: bool  # meanwhile, what converges by itself is not a fault
+    """Whether the node is still coming up.
+
+    While it is, a check that needs time to converge is reported as converging, not as failed. If
+    this phase lasts too long, a broken node looks healthy. If it ends too early, a node that boots
+    slowly looks broken.
+    """
+
+    is_coming_up: bool
     waits_for: str  # "" for nothing
     is_installing: bool  # apt has yet to install the Engine and other packages of a first boot
 
@@ -312,8 +322,8 @@ class StartupProgress(TypedDict, total=False):
 def _startup_progress(context: Context) -> StartupProgress:
     """Return whether the node is coming up, and what it waits for.
 
-    A node can also wait without coming up, if it was ready before and its agent has run for long.
-    Then the verdict names what it waits for, but still reports the faults.
+    A node can also wait without coming up: it was ready before, and its agent started long ago.
+    The verdict then shows what the node waits for, but still reports the faults.
     """
     status = read_agent_status(context)
     clock = read_clock(context)
@@ -341,7 +351,7 @@ def _startup_progress(context: Context) -> StartupProgress:
 
 
 def _agent_progress(status: AgentStatus, clock: ClockFacts) -> StartupProgress:
-    """Judge an agent that runs, by the status that it wrote last."""
+    """Return the progress of a running agent, from the last status that it wrote."""
     began_at = float(status.get("began") or 0)
     agent_age_s = clock["now"] - began_at
     updated_at = float(status.get("updated") or 0)
@@ -394,9 +404,9 @@ def _unit_in_transition(context: Context, uptime_s: float) -> str:
 
 
 def _what_starts_agent(context: Context, agent: UnitProperties, up_s: float) -> str:
-    """Return what is to start the agent in this boot; "" if it should run already.
+    """Return what will start the agent in this boot; "" if it should be running already.
 
-    On a new machine that is cloud-init, which installs it first.
+    On a new machine that is cloud-init, which installs the agent first.
     """
     state = agent.get("ActiveState")
     is_due = agent.get("UnitFileState") == "enabled" and state == "inactive"

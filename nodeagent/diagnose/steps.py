@@ -1,6 +1,9 @@
 """The agent's steps as facts, and the findings that come from their states and pending changes.
 
-What a step judges already is not judged again by a check.
+A step knows better than any check how its part of the machine should be, so checks do not judge
+again what a step already judges. The steps are queried again for each diagnosis, with the same
+results as `nodeagent plan`. The agent's last status is only a fallback, because it may be older
+than the fault. judge.py also uses this module, because pending work of the agent is not a fault.
 """
 
 from __future__ import annotations
@@ -23,10 +26,7 @@ if TYPE_CHECKING:
     from nodeagent.machine.process.threads import StepCallback
 
 
-# -- Derives findings from the agent's steps: their states, and the changes that are pending.
-#
-# Checks use this module. So does judge.py, because pending work of the agent is
-# not a fault.
+STEPS_TIMEOUT_S = TOTAL_TIMEOUT_S - 0.2  # so that the results of the other steps are not lost
 
 # The layer of a fault that each step reports. Within a layer, the finding of a check comes first.
 STEP_LAYERS = {
@@ -68,6 +68,23 @@ _RECORD_BY_EFFECT = {
     "loses-data": loses_data,
 }
 _PENDING_STATES = ("changing", "due", "held")  # of a step whose work the agent has yet to do
+
+
+class StepFacts(TypedDict, total=False):
+    """A step's result: see StepResult in agent/converge/cycle.py."""
+
+    name: str
+    state: str
+    sentence: str
+    fix: str
+    fix_effect: str  # a FixEffect; the agent's last status lacks it
+    notice: str
+    detail: str
+    code: ReasonCode
+    subject: str
+
+
+# -- Findings from steps
 
 
 def all_steps(facts: Facts) -> list[StepFacts]:
@@ -116,8 +133,8 @@ def step_finding(
     """Return a finding if the step is blocked or has a change due, and the filter selects that.
 
     A due change counts only if no agent is going to make it. It is a warning, or a failure if the
-    caller knows that something `is_broken` without it. A step that waits or fails often recovers by
-    itself, so that is left to the check ag.status.
+    caller knows that something `is_broken` without it. A step that waits or fails often recovers
+    without help, so it is left to the check ag.status.
     """
     step = find_step(facts, name)
     if step.get("state") not in ("blocked", "due") or not _is_selected(step, step_filter):
@@ -245,36 +262,16 @@ def _is_agent_working(facts: Facts) -> bool:
     return facts.is_active(paths.AGENT_UNIT) and not is_agent_paused(facts)
 
 
-# -- Facts from the agent's own steps: the same results that `nodeagent plan` shows.
-#
-# A step knows better than any check what its part of the machine should be like. So the steps are
-# queried anew for each diagnosis. The agent's last status is not used, because it may be from
-# before the fault.
-
-STEPS_TIMEOUT_S = TOTAL_TIMEOUT_S - 0.2  # so that the results of the other steps are not lost
-
-
-class StepFacts(TypedDict, total=False):
-    """A step's result: see StepResult in agent/converge/cycle.py."""
-
-    name: str
-    state: str
-    sentence: str
-    fix: str
-    fix_effect: str  # a FixEffect; the agent's last status lacks it
-    notice: str
-    detail: str
-    code: ReasonCode
-    subject: str
+# -- Querying the steps
 
 
 def _step_results(context: Context) -> list[StepFacts]:
     """Return the steps' results, in their order.
 
     The states are those of a paused node (agent/converge/cycle.py): nothing is changed, and a step
-    with something to change is `due`. Where the time has run out, the last one is `unknown`: it is
-    the step that did not answer. [] where there is no spec to go by, which the source `spec`
-    reports.
+    with something to change is `due`. If the time runs out, the last result is `unknown`, and
+    stands for the step that did not answer. Returns [] without a usable spec, which the source
+    `spec` reports.
     """
     ask_steps = context.ask_steps
     if ask_steps is None:
@@ -295,7 +292,7 @@ def _step_results(context: Context) -> list[StepFacts]:
         except Exception as error:  # noqa: BLE001  it is raised again below
             errors.append(error)
 
-    # A daemon thread, because a step may wait for longer than this command is to take.
+    # A daemon thread, because a step may wait for longer than this command may take.
     thread = threading.Thread(target=query, name="ask-steps", daemon=True)
     thread.start()
     limit_s = STEPS_TIMEOUT_S * context.probes.timeout_factor
@@ -311,9 +308,6 @@ def _step_results(context: Context) -> list[StepFacts]:
 
 
 STEPS = FactSource("steps", _step_results)
-
-
-# -- Asks for the states of the agent's steps, for `diagnose` and `changes`.
 
 
 def query_step_states(report: StepCallback) -> None:
@@ -337,7 +331,7 @@ def query_step_states(report: StepCallback) -> None:
         observe_step_states(report_once)
 
 
-# -- The agent's program, its lock, and whether it is paused.
+# -- The agent's program and lock
 
 RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # exists if we need resolved
 
@@ -366,7 +360,7 @@ def _agent_files(context: Context) -> AgentFiles:
 def _lock_holder(context: Context, path: str) -> ProcessFacts:
     """Return pid and command of the process that holds the lock on a file; {} for none.
 
-    /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
+    /proc/locks identifies files by inode, and marks processes that wait for a lock with `->`: see
     proc_locks(5).
     """
     if not context.exists(path):

@@ -1,4 +1,17 @@
-"""The baseline that this node is compared with, and what the changes say of a finding."""
+"""Compares this node with its baseline, and links the changes since then to findings.
+
+The baseline is the node's own last healthy snapshot. If the node has never been healthy, it is the
+digest of a healthy peer with the same role.
+
+The baseline also records which probes passed. A probe exercises the node in the way that its users
+would. Nothing specifies which probes should pass: a machine may have no route to the internet, and
+a port may be closed on purpose. A probe therefore counts only if it passed in the baseline, and
+only those probes are run. All probes are run when a snapshot is recorded.
+
+Probe names, such as `mount /srv` or `port 80 of container web`, are stored in baselines and
+exchanged between releases. They must not change, and checks may parse them. A stored name that no
+longer belongs to any probe is ignored.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +41,7 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, Result, Verdict, matches_any
 from nodeagent.shared.records.kv_keys import KvKeys
 
-# -- Finds the baseline that this node is compared with, and what differs from it.
-#
-# The baseline is the node's own last healthy snapshot. If it has never been healthy, it is the
-# digest of a healthy peer with the same role.
+# -- Finding the baseline
 
 MAX_CHANGES = 200  # of each kind, in the facts
 EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program restarts
@@ -138,16 +148,7 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
 CHANGES = FactSource("changes", _diff_from_baseline, is_slow=True)
 
 
-# -- Runs the probes that passed in the baseline, and says which of them fail now.
-#
-# A probe exercises what a node is for, in the way that its users would. Nothing specifies which
-# should pass: a machine may have no route to the internet, and a port may be closed on purpose. So
-# a probe counts only if it passed in the baseline that this node is compared with, and only those
-# probes are run. All are run when a snapshot is recorded.
-#
-# The probes' names, such as `mount /srv` or `port 80 of container web`, are stored in baselines and
-# exchanged between releases. So they must not change, and checks may parse them. A stored name that
-# no probe has any more is ignored.
+# -- Probes
 
 MAX_PROBES = 100  # of one kind
 PROBE_TIMEOUT_S = 4.0
@@ -169,7 +170,7 @@ NO_RESULTS: ProbeResults = {"worked": [], "failed": {}}
 def run_due_probes(
     context: Context, names: Iterable[str], run_all: Callable[[list[str]], Mapping[str, str]]
 ) -> ProbeResults:
-    """Run those of the named probes that are due; `run_all` returns an error or "" for each."""
+    """Run the named probes that are due; `run_all` returns an error or "" for each."""
     expected = context.cached(find_baseline).passed_probes
     due = [name for name in names if context.comparison.runs_all_probes or name in expected]
     errors = run_all(due[:MAX_PROBES]) if due else {}
@@ -203,21 +204,14 @@ def failed_probes(facts: Facts, source: FactSource[ProbeResults]) -> dict[str, s
     return facts.if_collected(source, NO_RESULTS)["failed"]
 
 
-# -- Adds to each finding the changes since the baseline that may have caused it.
-#
-# Changes are ranked by three criteria. Does the change name the same port, path, address or
-# container as the finding? Is it of a topic that can break what was checked? How soon after the
-# baseline, when the node was last healthy, was it made?
-#
-# A change's message is searched only for data: paths, addresses, ports, host names and the names of
-# programs. Its wording does not matter.
+# -- Linking changes to findings
 
 MAX_LINKED_CHANGES = 3  # in the evidence of one finding
 _NO_LIKELY_TOPIC = "(none)"  # as the first topic: the topics after it are merely possible
 _DAEMON_TOPICS = (_NO_LIKELY_TOPIC, "units", "engine", "disks", "ports", "kernel", "network")
 #: The checks that see a symptom and not its cause, each with the topics that can cause it,
-#: likeliest first. The other checks name the cause and its fix, and only get changes to what they
-#: name.
+#: likeliest first. All other checks report the cause and its fix, and are linked only to changes
+#: of the objects that they mention.
 TOPICS_BY_CHECK: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
     (("use.names", "host.dns", "eng.dns", "unit.resolved"), ("names", "network", "units")),
     (("use.disks",), ("disks", "engine")),
@@ -237,7 +231,7 @@ TOPICS_BY_CHECK: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
 _CONTAINERD_DEPENDENCIES = (
     "/var/lib/containerd/tmpmounts /etc/containerd/config.toml containerd.service"
 )
-#: The files and units that a daemon needs, whether or not its last log lines name them.
+#: The files and units that a daemon needs, whether or not its last log lines mention them.
 _DEPENDENCIES_BY_CHECK = {
     **dict.fromkeys(("unit.consul", "consul.container"), str(paths.CONSUL_BINARY)),
     "unit.docker": "/var/lib/docker/image docker.service",
@@ -274,7 +268,7 @@ class Suspect:
 def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
     """Return the verdict, with the suspected changes in the evidence of its faults.
 
-    One change makes one finding: a fault in the layer `use` counts as explained if an earlier
+    One change produces one finding: a fault in the layer `use` counts as explained if an earlier
     fault has the same likely cause.
     """
     diff = facts.known(CHANGES)
@@ -338,7 +332,7 @@ def _find_suspects(result: Result, finding: Finding, diff: BaselineDiff) -> list
     suspects = _rank_changes(diff["since"], f"{finding_text} {dependencies}", _topics_for(result))
     if result.check.layer != "unit":
         return suspects
-    # A daemon that ends closes its ports, so one counts only if the daemon's error names it.
+    # A daemon that exits closes its ports, so a port counts only if the error mentions it.
     suspects = [
         each for each in suspects if each.change["subject"] != "port" or each.shared_keywords
     ]
@@ -376,9 +370,14 @@ def _topics_for(result: Result) -> tuple[str, ...]:
 def _rank_changes(
     changes: Sequence[ReportedChange], finding_text: str, topics: Sequence[str]
 ) -> list[Suspect]:
-    """Return the changes that may have caused what `finding_text` says, the likeliest first.
+    """Return the changes that may have caused a finding, the likeliest first.
 
-    Changes that are equally likely keep their order.
+    There are three criteria. Does the change mention the same port, path, address or container as
+    the finding? Is it of a topic that can break what was checked? How soon after the baseline was
+    it made? For the last, equally likely changes keep their order.
+
+    A change's message is searched only for data: paths, addresses, ports, host names and the names
+    of programs. Its wording does not matter.
     """
     suspects = []
     for change in changes:
@@ -423,8 +422,8 @@ def _keywords(text: str) -> set[str]:
 def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     """Whether a finding names the changed object, its directory, or a path on that mount.
 
-    A name that has only letters may be an ordinary word, as those of the packages `at` and `file`
-    are. It counts only after its kind (`container web`), in quotes, in a path, or as a unit's name.
+    A name made only of letters may be an ordinary word, like the packages `at` and `file`. It
+    counts only after its kind (`container web`), in quotes, in a path, or as a unit's name.
     """
     name = change["name"]
     if name.startswith("/"):

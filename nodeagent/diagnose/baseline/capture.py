@@ -1,4 +1,9 @@
-"""Takes a snapshot of this node's configuration, without changing anything."""
+"""Takes a snapshot of this node's configuration, without changing anything.
+
+Each subject leaves out what changes on its own, and what the Engine creates and removes with
+containers. Most subjects run a program instead of reading many files, because a program runs in
+parallel with the threads of `diagnose`, while Python code runs one thread at a time.
+"""
 
 from __future__ import annotations
 
@@ -64,12 +69,7 @@ def take_snapshot(context: Context, previous: Snapshot) -> Snapshot:
     return snapshot
 
 
-# -- Captures the subject `file`: everything below /etc, and the paths that containers mount.
-#
-# A file's value is `MODE OWNER CONTENT`. The content is a hash, `-> TARGET` for a symbolic link, or
-# else the file's type. The text is stored too if the file is short and world-readable, contains
-# nothing that looks like a secret, and is relevant to a node's work (it has a topic:
-# changes.py).
+# -- Files
 
 # Files that programs rewrite on their own.
 EXCLUDED = (
@@ -77,7 +77,7 @@ EXCLUDED = (
     *("/etc/lvm/archive", "/etc/.*", "/etc/*-"),
 )
 MAX_FILES = 5000
-MAX_HASHED_BYTES = 1 << 20  # of a bigger file, its size and time stand for its content
+MAX_HASHED_BYTES = 1 << 20  # a bigger file's content is not compared
 MAX_TEXT_BYTES = 16_384
 MAX_TOTAL_TEXT_BYTES = 262_144
 HASH_DIGITS = 12
@@ -87,7 +87,13 @@ _FIND_FORMAT = "%p\\0%y %m %U:%G %s %C@ %l\\0"
 
 
 def capture_files(context: Context, previous: Items) -> Items:
-    """Return the files by path; `at` is a file's status change time (ctime)."""
+    """Return the files below TREES and the paths that containers mount, by path.
+
+    A file's value is `MODE OWNER CONTENT`, and `at` is its status change time (ctime). The content
+    is a hash, `-> TARGET` for a symbolic link, or else the file's type. The text is stored too if
+    the file is short and world-readable, contains nothing that looks like a secret, and is relevant
+    to a node (it has a topic in changes.py).
+    """
     items = {}
     unread = []
     for path, fields in _list_files(context, previous):
@@ -156,11 +162,7 @@ def _storable_text(context: Context, path: str, item: Item) -> str:
     return text or EMPTY_TEXT
 
 
-# -- Captures the subjects of a snapshot that the kernel and the system's programs report.
-#
-# Each leaves out what changes on its own, and what the Engine creates and removes with containers.
-# They run programs rather than read many files, because a program runs in parallel with the threads
-# of `diagnose`, while Python code runs one thread at a time.
+# -- Kernel and system state
 
 MAX_ITEMS = 2000  # of one subject: a router has a million routes
 _CONTAINER_INTERFACE = re.compile(r"\b(veth[0-9a-f]+|vx-\w+|ov-\w+)\b")
@@ -280,7 +282,7 @@ def _capture_queues(context: Context) -> Items:
 
 
 def _output_lines(context: Context, *command: str) -> list[str]:
-    """Return what a program prints, with single spaces, and without containers' interfaces."""
+    """Return a program's output lines, with single spaces, and without containers' interfaces."""
     lines = context.probes.run(*command).splitlines()[:MAX_ITEMS]
     return [" ".join(line.split()) for line in lines if not _CONTAINER_INTERFACE.search(line)]
 
@@ -363,7 +365,7 @@ def _capture_resolver(context: Context) -> Items:
     return items
 
 
-# -- Captures the subjects `iptables` and `nft`: all firewall rules except the Engine's own.
+# -- Firewall rules
 
 # As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
 _ENGINE_RULES = (
@@ -384,7 +386,7 @@ _ENGINE_RULES = (
 
 
 def capture_iptables(context: Context) -> Items:
-    """Return each rule and chain, named by the command that creates it.
+    """Return each rule and chain except the Engine's, named by the command that creates it.
 
     A rule's `detail` is its position in the chain. A chain's policy is an item with a value; the
     default policy, ACCEPT, is left out.
@@ -443,16 +445,17 @@ def _capture_nftables(context: Context) -> Items:
     return items
 
 
-# -- Captures the cluster's subjects: containers, Swarm nodes and services, and Consul maintenance.
-#
-# Containers are read from the Engine's files, which are available even while it is down.
+# -- Containers, Swarm and Consul
 
 _NODE_MAINTENANCE = "_node_maintenance"
 _SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
 def _capture_containers(context: Context) -> Items:
-    """Return each container's state and settings, except Swarm tasks and `--rm` containers."""
+    """Return each container's state and settings, except Swarm tasks and `--rm` containers.
+
+    They are read from the Engine's files, which are available even while it is down.
+    """
     items = {}
     for container in context.cached(read_containers):
         if container["service"] or container["is_passing"]:

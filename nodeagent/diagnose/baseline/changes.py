@@ -1,4 +1,9 @@
-"""A node's changes since its baseline: their words, their topics, and the digest for peers."""
+"""Describes a node's changes, assigns each a topic, and packs what nodes publish for each other.
+
+A finding is explained by changes of a matching topic. Nodes publish their latest changes, and a
+digest of their baseline. Root on a worker can write anything there, so data from another node is
+only shown, and never turned into advice.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from nodeagent.diagnose.baseline.snapshots import (
     without_implied,
 )
 
-# -- Reports a node's changes as plain JSON, for `diagnose` and `nodeagent changes`.
+# -- Changes as JSON
 
 _ACCEPTING_RULE = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|counter)$)")
 _BLOCKING_RULE = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
@@ -99,7 +104,7 @@ def _is_harmless(difference: ItemDifference) -> bool:
     return before is None and subject in ("package", "unit", "container", "service", "node", "link")
 
 
-# -- Describes a difference in one line.
+# -- Descriptions
 
 MAX_LINES = 4  # of a file, in the message about it
 MAX_CHARACTERS = 300
@@ -168,7 +173,7 @@ def _changed_lines(before: str, after: str) -> str:
     return "; ".join(lines[:MAX_LINES])
 
 
-# -- Assigns each difference a topic. A finding is explained by differences of a matching topic.
+# -- Topics
 
 _TOPIC_BY_SUBJECT = {
     **dict.fromkeys(("link", "address", "route", "routing rule", "neighbour", "queue"), "network"),
@@ -214,11 +219,7 @@ def _topic_of_difference(difference: ItemDifference) -> str:
     return _TOPIC_BY_SUBJECT.get(subject) or topic_of_name(name)
 
 
-# -- Defines what nodes publish for each other: a digest of a baseline, and their latest changes.
-#
-# A digest is the part of a snapshot that should be the same on all nodes of a role, without the
-# text of any file or a firewall rule's comment. Root on a worker can write anything, so data from
-# another node is only shown, and never turned into advice.
+# -- Data published for peers
 
 MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
 MAX_UNPACKED_BYTES = 524_288
@@ -247,7 +248,11 @@ _COMPARED_SYSCTLS = re.compile(
 
 @frozen_dataclass
 class BaselineDigest:
-    """The baseline of a healthy node, in the form in which its peers compare themselves with it."""
+    """The baseline of a healthy node, in the form in which its peers compare themselves with it.
+
+    It is the part of a snapshot that should be the same on all nodes of a role, without the text
+    of any file or the comment of any firewall rule.
+    """
 
     node: str
     at: float  # in s since 1970
@@ -302,7 +307,7 @@ def _is_comparable(subject: str, name: str, item: Item) -> bool:
     if subject == "sysctl":
         return bool(_COMPARED_SYSCTLS.match(name))
     if subject == "routing rule" and f" from {DNS_ADDRESS} " in name:
-        return False  # the step `dns` makes one for each subnet that its own node is in
+        return False  # the step `dns` creates a rule for each subnet that its own node is in
     if subject == "file":
         mode, _, _ = item.value.split(" ", 2)
         is_world_readable = int(mode, 8) & 0o004  # the hash of a secret can give it away

@@ -1,4 +1,4 @@
-"""Records a snapshot of this node if it has changed, and makes it the baseline if it is healthy."""
+"""Records this node's snapshots and baseline, and lists and reverts changes for `changes`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from nodeagent.shared.reports.node_changes import ListedChange, NodeChanges
 from nodeagent.spec.spec import Spec
 
 TIMEOUT_FACTOR = 5.0  # multiplies the probes' timeouts: a snapshot has to be complete, not quick
-LOCK_TIMEOUT_S = 120.0  # as long as the agent lets this verb run
+LOCK_TIMEOUT_S = 120.0  # as long as the agent lets this command run
 
 MAX_AGE_S = DAY_S  # after which the active probes run again, and a digest is replaced
 OFFERING_WORKERS = 3  # the first ones by name offer their digests
@@ -33,6 +33,8 @@ OFFERING_WORKERS = 3  # the first ones by name offer their digests
 
 def record_snapshot(context: Context, host: Host) -> Verdict | None:
     """Update the snapshot history, publish the node's changes, and return its verdict.
+
+    The snapshot becomes the baseline if the node is healthy.
 
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
@@ -125,7 +127,7 @@ def _forward_offered_digests(host: Host, keys: KvKeys) -> None:
 
 
 def _rewrite_workers_digest(host: Host, keys: KvKeys) -> None:
-    """Take out of the workers' digest what only an earlier release would have published."""
+    """Remove from the workers' digest any data that only an earlier release would publish."""
     key = keys.peer_digest("worker")
     entry = host.consul.get(key).get(key, ABSENT)
     digest = changes.BaselineDigest.parse(entry.value)
@@ -157,7 +159,7 @@ def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
     return None if verdict is None or is_healthy_verdict(verdict) else verdict
 
 
-# -- Builds the lists of `nodeagent changes`: this node's changes, or those that nodes published.
+# -- Listing changes
 
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
@@ -214,11 +216,11 @@ def cluster_changes(context: Context, host: Host, since: float | None) -> list[N
     return nodes
 
 
-# -- Reverts one file to its state in an earlier snapshot, and keeps a copy of what it replaces.
+# -- Reverting a file
 
 
 def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) -> str:
-    """Revert a file, and return a message that says what was done.
+    """Revert a file to an earlier snapshot, keep a copy of it, and return a message for the user.
 
     Raises RefusedError if the earlier snapshot does not have what is needed for that.
     """

@@ -12,15 +12,16 @@ from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 
-# -- Defines a snapshot of a node's configuration, and compares two snapshots.
+# -- Snapshots and their differences
 
 #: The interfaces that the Engine creates and removes with its networks.
 ENGINE_BRIDGE = re.compile(r"\bbr-[0-9a-f]{12}\b")
-#: A snapshot has all files below these. It has any other path only since a container mounted it.
+#: A snapshot has all files below these. Any other path is added only once a container mounts it.
 TREES = (
     *("/etc", "/run/systemd/system", "/run/systemd/resolved.conf.d"),
     *("/usr/share/keyrings", "/usr/local/share/ca-certificates", "/usr/local/sbin"),
 )
+EMPTY_TEXT = "\0"  # an empty file's `Item.detail`, where "" means that the text is not stored
 
 
 class Item(NamedTuple):
@@ -65,10 +66,13 @@ def _compare_items(subject: str, before: Items, after: Items) -> Iterator[ItemDi
 def without_implied(differences: list[ItemDifference]) -> list[ItemDifference]:
     """Return the differences without those that merely follow from another one.
 
-    Left out are the address and route of an Engine network that was created or removed; the
-    settings of an interface, container, service or node that was (they are named like `web:
-    image`); the mode of a directory on which something else is mounted; and a path that is new only
-    in the snapshot, because a container has begun to mount it.
+    These are left out:
+
+    - the address and route of an Engine network that was created or removed
+    - the settings (named like `web: image`) of an interface, container, service or node that was
+      created or removed
+    - the mode of a directory on which something else is mounted
+    - a path that is new only in the snapshot, because a container has begun to mount it
     """
     added_or_removed = {
         (difference.subject, difference.name)
@@ -95,9 +99,7 @@ def without_implied(differences: list[ItemDifference]) -> list[ItemDifference]:
     return remaining
 
 
-# -- Stores a node's snapshots: the latest in full, and the earlier ones as differences.
-#
-# They are all in one file, `paths.SNAPSHOTS`, which is written only when something has changed.
+# -- Snapshot history
 
 FORMAT = 1
 RETENTION_S = 42 * DAY_S
@@ -114,7 +116,11 @@ class HistoryEntry(NamedTuple):
 
 @frozen_dataclass(kw_only=True)
 class SnapshotHistory:
-    """All stored snapshots of a node. The history is empty if `latest` is."""
+    """All stored snapshots of a node: the latest in full, and the earlier ones as differences.
+
+    They are in one file, `paths.SNAPSHOTS`, which is written only when something has changed. The
+    history is empty if `latest` is.
+    """
 
     latest: Snapshot = field(default_factory=dict)
     first_at: float = 0.0  # the time of the oldest snapshot that the entries lead back to
@@ -178,7 +184,7 @@ class SnapshotHistory:
 
     @classmethod
     def parse(cls, text: str | None) -> SnapshotHistory:
-        """Read what `dump` returned; any other text gives an empty history, which starts anew."""
+        """Read what `dump` returned; any other text gives an empty history."""
         try:
             data = json_text.parse(text or "")
             history = cls(
@@ -216,6 +222,3 @@ def _parse_entry(fields: Any) -> HistoryEntry:
         old, new = (None if item is None else _parse_item(item) for item in (before, after))
         differences.append(ItemDifference(str(subject), str(name), old, new))
     return HistoryEntry(json_text.valid_seconds(at), differences)
-
-
-EMPTY_TEXT = "\0"  # an empty file's `Item.detail`, where "" means that the text is not stored

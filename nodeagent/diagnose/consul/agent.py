@@ -59,7 +59,7 @@ from nodeagent.shared.findings import (
 )
 from nodeagent.shared.fixes import Fix, restarts, safe
 
-# -- Checks that consul.json is usable, and that it and keys.json are what the agent would write.
+# -- Configuration files
 
 
 def _check_config(facts: Facts) -> Iterator[Finding]:
@@ -109,7 +109,7 @@ def _check_changed_files(facts: Facts) -> Iterator[Finding]:
             yield replace(finding, cause=f"{file} is not what the agent would write")
 
 
-# -- Checks Consul's log for errors about its data: a full disk, permissions, a damaged database.
+# -- Data directory
 
 LAST_RUN_S = 15.0  # a Consul that cannot start exits within this time
 _TLS_ERROR = r"cert/key pair|\.pem|x509|tls: |CA File|CA Path|certificate|parse PEM"
@@ -122,8 +122,8 @@ class _DataFault:
     pattern: str  # in Consul's log
     cause: str
     advice: Advice
-    # Consul cannot run with this fault. If it does run, a matching line is an ACL error that sounds
-    # the same, or is from an earlier run.
+    # Consul cannot run with this fault. If it does run, a matching line is a similarly worded ACL
+    # error, or comes from an earlier run.
     is_fatal: bool = False
 
 
@@ -162,7 +162,7 @@ _DATA_FAULTS = (
 
 
 def _check_data_directory(facts: Facts) -> Iterator[Finding]:
-    """Find errors about the data directory in Consul's log. The first of them wins."""
+    """Find errors about the data directory in Consul's log. Only the first match is reported."""
     faults = [(_fault_message(facts, fault), fault.cause, fault.advice) for fault in _DATA_FAULTS]
     damage = (facts.known(CONSUL_LOG) or {}).get("damage", "")
     # As in `recover`, a Consul that was stopped has to fail again first.
@@ -197,7 +197,7 @@ def _fault_message(facts: Facts, fault: _DataFault) -> str:
     return messages[-1]
 
 
-# -- Checks for ports of Consul that another program holds, or that a Swarm service publishes.
+# -- Ports
 
 PORTS = (
     port_numbers.CONSUL_RPC_PORT,
@@ -212,10 +212,10 @@ _DNAT_RULE = re.compile(r"(?m)^-A DOCKER\S* .*--dport (\d+) .*-j DNAT --to-desti
 
 
 def _read_ingress(context: Context) -> dict[str, str]:
-    """Return those of Consul's ports that a Swarm service publishes, each with the service's name.
+    """Return the Consul ports that a Swarm service publishes, each with the service's name.
 
-    The kernel forwards connections for them to that service, whatever listens here. Only managers
-    know the names.
+    The kernel forwards connections to these ports to the service, whatever listens here. Only
+    managers know the names.
     """
     try:
         nat_rules = "\n".join(rules.iptables_tables(context).get("nat", ()))
@@ -298,7 +298,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
             yield port_conflict_finding(facts, taken_port)
 
 
-# -- Checks that Consul's certificate is valid, is renewed in time, and is accepted by its peers.
+# -- Certificate
 
 
 def _check_tls(facts: Facts) -> Iterator[Finding]:
@@ -325,7 +325,7 @@ def _check_tls(facts: Facts) -> Iterator[Finding]:
             explains=BROKEN_WITHOUT_CONSUL,
         )
     elif from_step:
-        files = f"{paths.CONSUL_AUTHORITIES}, {file}"  # a server's step does not name the latter
+        files = f"{paths.CONSUL_AUTHORITIES}, {file}"  # a server's step omits the second file
         yield replace(from_step, evidence=(*from_step.evidence, files))
     elif certificate and not certificate["has_key"]:
         yield failure(
@@ -385,7 +385,7 @@ def _other_members_in(facts: Facts, message: str) -> list[str]:
     return names
 
 
-# -- Checks that Consul runs, and does not keep exiting.
+# -- Container or unit
 
 # Consul is in a crash loop after this many restarts in a row, if it has been up for less than this.
 CRASH_LOOP_RESTARTS = 3
@@ -393,7 +393,7 @@ CRASH_LOOP_UPTIME_S = 60
 
 
 def _check_running(facts: Facts) -> Iterator[Finding]:
-    """Find that Consul does not run, for a reason that no earlier check knows."""
+    """Find that Consul does not run, for a reason that no earlier check has found."""
     status = facts[CONSUL_STATUS]
     if _port_conflict_messages(facts):
         return  # consul.bind, consul.http or consul.dns reports that
@@ -450,7 +450,7 @@ def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[s
     return f"Consul's {kind} is {state}: {error}", start
 
 
-# -- Checks that Consul, and no other program, answers on its HTTP port.
+# -- HTTP port
 
 
 def _check_http(facts: Facts) -> Iterator[Finding]:
@@ -512,7 +512,7 @@ def _why_no_answer(facts: Facts, listener: ProcessFacts) -> tuple[str, Fix]:
     return cause, restart_consul_command(facts)
 
 
-# -- Checks that Consul knows this node's ACL tokens, and that they allow what it needs.
+# -- ACL tokens
 
 # How long a new token takes to work: the servers have to register it, and Consul caches their
 # refusal for 30 s (acl.token_ttl).

@@ -45,7 +45,9 @@ from nodeagent.shared.findings import (
     warning,
 )
 
-# -- Checks for nodes that refuse each other: by datacenter, node id, node name or gossip key.
+DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
+
+# -- Conflicting members
 
 RENAME_ONE = "the newer machine needs another name, which `hostnamectl set-hostname` gives it"
 
@@ -73,7 +75,7 @@ def _check_datacenter(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_node_id(facts: Facts) -> Iterator[Finding]:
-    """Find two nodes with the same id. The second cannot join, and may keep others from joining.
+    """Find two nodes with the same id. The second cannot join, and may block other nodes.
 
     Consul logs the conflict on the nodes that refuse the other one, but gossip may also list both.
     """
@@ -179,11 +181,11 @@ def _check_gossip_key(facts: Facts) -> Iterator[Finding]:
     yield finding if is_own_key_wrong else warning_if_leader(facts, finding)
 
 
-# -- Checks that the members are one cluster, and not two that have met.
+# -- Split clusters
 
 
 def _check_split(facts: Facts) -> Iterator[Finding]:
-    """Find two clusters that have met, and servers that are in gossip but not in Raft.
+    """Find two clusters in one gossip pool, and servers that are in gossip but not in Raft.
 
     Either way, each side has its own data.
     """
@@ -241,11 +243,7 @@ def _check_foreign_nodes(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks that Consul has a leader, and says why it has never had one or has lost its quorum.
-#
-# Three lists of servers are compared, and a difference between them shows the fault: the spec's
-# (`join`, `servers`), gossip's (the members that are alive) and Raft's (the voters, dead or alive).
-# Raft needs a majority of its own list to elect a leader.
+# -- Leader and quorum
 
 START_MISSING = "start those that are missing: nothing else is needed if they have kept their disks"
 
@@ -294,6 +292,10 @@ def _check_bootstrap(facts: Facts) -> Iterator[Finding]:
 def _check_quorum(facts: Facts) -> Iterator[Finding]:
     """Find a cluster that was bootstrapped and has no leader.
 
+    Three lists of servers are compared, and a difference between them shows the fault: the spec's
+    (`join`, `servers`), gossip's (the alive members) and Raft's (the voters, dead or alive). Raft
+    needs a majority of its own list to elect a leader.
+
     Only servers know the Raft peers. If there are none, consul.bootstrap reports that.
     """
     if consul_agent(facts)["leader"]:
@@ -313,7 +315,7 @@ def _check_quorum(facts: Facts) -> Iterator[Finding]:
 def _failed_servers_finding(facts: Facts) -> Finding | None:
     """Return a failure if gossip shows that too many servers have failed.
 
-    That is all there is to go by when `GET /v1/agent/self` times out, as it does without a leader.
+    Gossip is the only evidence when `GET /v1/agent/self` times out, as it does without a leader.
     """
     servers = [member for member in _all_members(facts) if member["is_server"]]
     failed = [server for server in servers if server["status"] == "failed"]
@@ -372,7 +374,7 @@ def _lost_quorum_finding(facts: Facts, own: ConsulSelfFacts) -> Finding:
     missing = [voter for voter in voters if voter not in answering]
     alive = len(voters) - len(missing)
     moved = _moved_servers(servers, raft)
-    # A server that has just started has met nobody yet, and its log shows RPC errors that are over.
+    # A server that has just started has no contacts yet, and its log shows outdated RPC errors.
     gone = {member["address"] for member in _all_members(facts) if member["status"] != "alive"}
     may_elect = len(set(voters) - gone) >= majority(len(voters))
     is_lost = moved or alive < majority(len(voters))
@@ -429,7 +431,7 @@ def _unreachable_raft_peers(facts: Facts) -> tuple[set[str], str]:
     return silent, reason
 
 
-# -- Checks that a server does not keep starting elections.
+# -- Repeated elections
 
 # What Raft logs when a server has not heard from its leader in time, on that server and on the
 # others. Each start of a server also begins with an election, but without a last leader.
@@ -474,7 +476,7 @@ def _check_elections(facts: Facts) -> Iterator[Finding]:
         yield warning(cause=cause, evidence=(message, reason), look=(look,))
 
 
-# -- Checks for members that have failed in gossip, or that gossip reaches only over TCP.
+# -- Failed members
 
 MIN_UDP_PROBE_FAILURES = 5  # in the collected log; a single one may be due to a busy machine
 
@@ -482,7 +484,7 @@ MIN_UDP_PROBE_FAILURES = 5  # in the collected log; a single one may be due to a
 def _check_members(facts: Facts) -> Iterator[Finding]:
     """Find members that have failed in gossip, and members that gossip reaches only over TCP.
 
-    A failed member at the address of an alive one was renamed, and does not count.
+    A failed member at the address of an alive member was renamed, and does not count.
     """
     members = _all_members(facts)
     alive_addresses = {member["address"] for member in alive_members(facts)}
@@ -516,7 +518,7 @@ def _check_gossip_udp(facts: Facts) -> Iterator[Finding]:
             yield warning(cause=cause, evidence=(message,))
 
 
-# -- Checks the servers' health and failure tolerance, as Consul's autopilot reports them.
+# -- Autopilot
 
 
 def _check_autopilot(facts: Facts) -> Iterator[Finding]:
@@ -548,7 +550,7 @@ def _is_not_yet_contacted(server: ServerHealth) -> bool:
     return (server["serf"], server["last_contact"]) == ("alive", "-1ns")
 
 
-# -- Checks that all nodes run the same versions of Consul and of nodeagent.
+# -- Versions
 
 
 def _check_versions(facts: Facts) -> Iterator[Finding]:
@@ -578,12 +580,7 @@ def _check_agent_versions(facts: Facts) -> Iterator[Finding]:
         yield note(cause=cause, evidence=(evidence,))
 
 
-# -- Selects members and Raft peers from Consul's answers, and lists them in messages.
-#
-# Consul's log mentions nodes that could not join. Once such a node is alive in gossip, those lines
-# no longer count.
-
-DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
+# -- Members and Raft peers
 
 
 def _all_members(facts: Facts) -> list[MemberFacts]:
@@ -647,7 +644,10 @@ def _describe_address(facts: Facts, address: str) -> str:
 
 
 def _messages_about_absent_members(facts: Facts, pattern: str) -> list[str]:
-    """Return recent log messages that match, except those about members that are alive by now."""
+    """Return recent log messages that match, except those about members that are alive by now.
+
+    Consul logs nodes that could not join. Once such a node is alive, those lines no longer count.
+    """
     alive: set[str] = set()
     for member in _other_alive_members(facts):
         alive |= {member["name"], member["address"]}

@@ -1,7 +1,11 @@
 """The facts about this node's Consul, from its API, its unit or container, its files and its log.
 
-The last two parts have what the findings about Consul share. The checks are in the other modules of
-this folder.
+It also defines the fixes and the lists of dependent checks that findings about Consul share. The
+checks are in the other modules of this folder.
+
+Without a leader, Consul holds many requests for 7 s, which is longer than `diagnose` may take. The
+API is therefore read by two sources: `consul.agent` makes only the requests that the local agent
+can answer alone, and `consul.led` makes the others if there is a leader.
 """
 
 from __future__ import annotations
@@ -43,13 +47,11 @@ from nodeagent.shared.fixes import LAPTOP, Fix, restarts, with_comment
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.recovery_records import laptop_command
 
-# -- Reads what this node's Consul agent says about itself and its cluster, over HTTP.
-#
-# Without a leader Consul holds many requests for 7 s, longer than `diagnose` may take. So there are
-# two sources: `consul.agent` requests only what the agent answers by itself, and `consul.led` the
-# rest, if there is a leader.
-
+HTTP = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
+MAX_TEXT = 160  # characters of an error or of a check's output
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
+
+# -- Agent and cluster state
 
 
 class MemberFacts(TypedDict):
@@ -85,7 +87,7 @@ class ConsulSelfFacts(TypedDict, total=False):
 
 
 class ConsulAgentFacts(TypedDict, total=False):
-    """What Consul answers without a leader; None for a request that has failed."""
+    """The answers that Consul gives even without a leader; None for a request that failed."""
 
     http: str  # `ok`, `foreign` (another program), or the connection error: `timeout`, `refused`, …
     listener: ProcessFacts  # the process that listens on the port, unless `http` is `ok`
@@ -112,7 +114,7 @@ class Autopilot(TypedDict):
 
 
 class ConsulQuorumFacts(TypedDict, total=False):
-    """What Consul answers where there is a leader; else empty."""
+    """The answers that Consul gives only if there is a leader; empty without a leader."""
 
     token: str  # why it refuses this node's token; "" if it does not
     autopilot: Autopilot  # on a server
@@ -178,9 +180,9 @@ def _voter_names(context: Context, servers: list[RaftServerFacts]) -> dict[str, 
 
 
 def _connection_failure(context: Context) -> ConsulAgentFacts:
-    """Request Consul's root page; return {} if it comes, else the error and the listening process.
+    """Request Consul's root page; return {} on success, else the error and the listening process.
 
-    A request that times out is repeated, so that a busy machine is not taken for a hung Consul.
+    A request that times out is repeated, so that a busy machine is not mistaken for a hung Consul.
     """
     probes = context.probes
     listener: ProcessFacts = {}
@@ -246,7 +248,7 @@ def _parse_member(entry: JsonObject) -> MemberFacts:
 
 
 def _read_with_leader(context: Context) -> ConsulQuorumFacts:
-    """Return nothing without a leader: Consul would hold these requests for 7 s."""
+    """Make the requests that need a leader. Without one, Consul would hold them for 7 s."""
     leader, _ = query_consul(context, "status/leader")
     if not leader:
         return {}
@@ -339,21 +341,18 @@ def request_error(facts: Facts, request: str) -> str:
     return consul_agent(facts).get("errors", {}).get(request, "")
 
 
-# -- Reads Consul's API for all sources of facts, with the ACL tokens of this node's agent.
-
-HTTP = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
-MAX_TEXT = 160  # characters of an error or of a check's output
+# -- API queries
 
 
 def query_consul(
     context: Context, path: str, token: str = "token", timeout_s: float = 0.3
 ) -> tuple[Any, str]:
-    """Return the body of `GET /v1/PATH` and "", sending the token of this name.
+    """Return the body of `GET /v1/PATH` and "". `token` names one of this node's ACL tokens.
 
     On failure, return None and the error: `timeout`, `refused`, `403 ACL not found`, ….
 
-    The token file is read only once Consul's root page has been seen. So a user who is not root
-    learns that Consul is down, and is not stopped by the file's permissions first.
+    The token file is read only after Consul's root page has been seen. A user who is not root thus
+    learns that Consul is down, instead of first being stopped by the file's permissions.
     """
     # Not with `Context.cached`, or each source would wait for the others' timeouts too.
     if not context.has_seen_consul:
@@ -373,7 +372,9 @@ def query_consul(
     body = response.body
     if response.status == 200:
         return body, ""
-    if response.status == 429:  # autopilot reports unhealthy servers so, with JSON as text
+    if (
+        response.status == 429
+    ):  # autopilot uses this status for unhealthy servers, with JSON as text
         return parse_json_or_none(body) if isinstance(body, str) else body, ""
     return None, f"{response.status} {str(body).strip()[:MAX_TEXT]}"
 
@@ -382,7 +383,7 @@ def _read_tokens(context: Context) -> JsonObject:
     return parse_json_object(context.read_text(paths.CONSUL_TOKENS))
 
 
-# -- Reads the state of Consul's container or unit.
+# -- Container or unit
 
 _NEVER = "0001-01-01T00:00:00Z"  # as Go and Docker write a time that is not set
 
@@ -392,7 +393,7 @@ class ConsulStatus(TypedDict, total=False):
 
     kind: str  # container | unit
     engine: str  # why the System Engine does not answer; then nothing else is known
-    status: str  # `running`, `absent`, `lost`, or what else the Engine or systemd calls it
+    status: str  # `running`, `absent`, `lost`, or another state of the Engine or systemd
     exit_code: int
     restarts: int
     age_s: int  # since the container's last start
@@ -401,7 +402,7 @@ class ConsulStatus(TypedDict, total=False):
 
 
 def _runs_as_unit(context: Context) -> bool:
-    """Whether systemd runs Consul; else, or without a spec, it is a container."""
+    """Whether systemd runs Consul. Otherwise, or without a spec, Consul runs in a container."""
     spec = context.spec
     return spec is not None and spec.consul.runtime != "container"
 
@@ -462,7 +463,7 @@ def _container_status(context: Context) -> ConsulStatus:
 CONSUL_STATUS = FactSource("consul.status", _consul_status)
 
 
-# -- Reads Consul's configuration, keys and certificate; the steps judge their content.
+# -- Configuration files
 
 
 class OwnCertificate(TypedDict):
@@ -519,10 +520,7 @@ def _own_certificate(context: Context) -> OwnCertificate | None:
 CONSUL_FILES = FactSource("consul.files", _consul_files)
 
 
-# -- Reads the warnings and errors in Consul's log, and says which of them are recent.
-#
-# Only recent ones count: a log keeps errors that are long over, while an error that persists is
-# logged again within RECENT_S.
+# -- Consul's log
 
 MAX_ENTRIES = 60  # of the log
 MAX_TIMESTAMPS = 5  # of each entry
@@ -611,8 +609,9 @@ CONSUL_LOG = FactSource("consul.log", _read_log)
 def recent_log_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> list[str]:
     """Return Consul's recent log messages that match a pattern, oldest first.
 
-    Messages from before its last start are left out, unless it is in a restart loop. If Consul does
-    not run, their age is counted from the end of its log.
+    A log keeps errors that ended long ago, whereas a persistent error is logged again within
+    RECENT_S. Messages from before Consul's last start are left out, unless it is in a restart loop.
+    If Consul does not run, their age is counted from the end of its log.
     """
     log = facts.known(CONSUL_LOG) or {}
     end = log.get("last", 0)
@@ -651,7 +650,7 @@ def log_evidence(facts: Facts, message: str) -> str:
     return f"{path}: {shorten(message, 240)}"
 
 
-# -- Says whether Consul has only just started or begun an election, so that a fault may yet pass.
+# -- Transient states
 
 ELECTION_S = 15.0  # the longest that an election takes, even on a busy machine
 
@@ -662,17 +661,14 @@ def was_just_restarted(facts: Facts) -> bool:
 
 
 def is_electing(facts: Facts) -> bool:
-    """Whether an election has only begun: Consul was just started, or just missed its leader."""
+    """Whether an election has just begun: Consul was just started, or just missed its leader."""
     status = facts.known(CONSUL_STATUS) or {}
     if status.get("age_s", ELECTION_S) < ELECTION_S or was_just_restarted(facts):
         return True
     return bool(recent_log_messages(facts, "(?i)heartbeat timeout reached", ELECTION_S))
 
 
-# -- What the findings about Consul share: which checks they require and explain, and fixes.
-#
-# A wrong file is only a warning while Consul runs, because Consul reads most files only at its
-# start. Another node's fault is only a warning as long as there is a leader.
+# -- Shared fixes and dependencies
 
 # The checks that fail on a node without Consul, or without a leader.
 BROKEN_WITHOUT_CONSUL = ("consul.*", "eng.clusterstore", "eng.dns", "ag.status")
@@ -692,7 +688,10 @@ def evidence_lines(*items: str | Path) -> tuple[str, ...]:
 
 
 def consul_step_finding(facts: Facts, name: str, *step_filter: ReasonCode | Path) -> Finding | None:
-    """Return a step's finding on Consul's files: a failure if Consul is broken, else a warning."""
+    """Return a step's finding on Consul's files: a failure if Consul is broken, else a warning.
+
+    Consul reads most files only at its start, so a wrong file does not break a running Consul.
+    """
     agent = facts.known(CONSUL_AGENT) or {}
     leader_facts = facts.known(CONSUL_QUORUM) or {}
     is_refused = agent.get("errors", {}).get("self", "").startswith("4")

@@ -1,4 +1,4 @@
-"""The checks of what Consul serves: DNS, and the services of the node and its containers."""
+"""Checks Consul's DNS, and the services that are registered for the node and its containers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from nodeagent.machine.model import CONTAINER_ID_PREFIX, SERVICE_ID_PREFIX
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
-# -- Checks that Consul's DNS port answers with its servers.
+# -- DNS
 
 
 def _read_dns(context: Context) -> dict[str, str]:
@@ -48,7 +48,7 @@ CONSUL_DNS = FactSource("consul.dns", _read_dns)
 def _check_dns(facts: Facts) -> Iterator[Finding]:
     """Find that Consul's DNS returns no servers, although there is a leader.
 
-    Without a leader it cannot, so that is not reported here.
+    Without a leader it cannot return any, and the checks of the quorum report that.
     """
     if port_numbers.CONSUL_DNS_PORT in conflicting_ports(facts):
         yield port_conflict_finding(facts, port_numbers.CONSUL_DNS_PORT)
@@ -73,7 +73,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
     )
 
 
-# -- Checks that Consul has the services which the agent registers for this node, and they pass.
+# -- Services of the node
 
 
 def _check_services(facts: Facts) -> Iterator[Finding]:
@@ -117,7 +117,7 @@ def _is_port_open_again(facts: Facts, output: str) -> bool:
     return any(str(listener["port"]) in ports for listener in listeners)
 
 
-# -- Checks that Consul has the services of the containers that run on this node, and no others.
+# -- Services of containers
 
 REGISTRATION_S = 10.0  # how long the agent may take to register a change
 
@@ -127,7 +127,7 @@ class ExpectedServices(TypedDict, total=False):
 
     services: dict[str, str]  # names by id
     complaints: list[str]  # about settings that the agent does not follow
-    unchanged_s: float  # for how long no container has come or gone
+    unchanged_s: float  # for how long no container has started or stopped
 
 
 def _expected_services(context: Context) -> ExpectedServices:
@@ -141,8 +141,8 @@ def _expected_services(context: Context) -> ExpectedServices:
     probes = context.probes
     now = probes.clock()["now"]
     root = data_root(context)
-    # The Engine writes this file when a container joins or leaves a network. The one that
-    # `diagnose` starts has none, but it does change the time of the containers' directory.
+    # The Engine writes this file when a container joins or leaves a network. The containers'
+    # directory is not used, because the probe container, which has no network, changes its time.
     endpoints = probes.stat(f"{root}/network/files/local-kv.db")
     change_times = [endpoints.mtime_s] if endpoints else []
     services: dict[str, str] = {}

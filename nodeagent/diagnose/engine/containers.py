@@ -1,4 +1,4 @@
-"""The checks of what the Engine runs: crash loops, leaked ports, big logs, and its own warnings."""
+"""Checks containers for crash loops, leaked ports and big logs, and the Engine's own warnings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from nodeagent.diagnose.steps import find_step
 from nodeagent.machine.docker.dockerd import NETWORK_DB
 from nodeagent.shared.findings import Check, Facts, Finding, note, post_startup_check, warning
 
-# -- Checks for containers that their restart policy starts again and again.
+# -- Crash loops
 
 JUST_STARTED_S = 10.0  # a container that has run for longer has left its loop
 CRASH_LOOP_RESTARTS = 4  # fewer may be a coincidence
@@ -60,7 +60,7 @@ RESTART_LOOPS = FactSource("engine.loops", _restart_loops)
 def _check_crash_loops(facts: Facts) -> Iterator[Finding]:
     """Find containers that exit as soon as they start.
 
-    Their restart policy has the Engine start them for ever. The cause is inside the container.
+    Their restart policy makes the Engine restart them forever. The cause is inside the container.
     """
     for container in facts[RESTART_LOOPS]:
         if container["restarts"] < CRASH_LOOP_RESTARTS:
@@ -76,7 +76,7 @@ def _check_crash_loops(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks for published ports that the Engine keeps for a container that is gone.
+# -- Leaked ports
 
 # A line of `ps` with the seconds for which a docker-proxy has run, its protocol, its port, and the
 # address to which it forwards.
@@ -89,9 +89,9 @@ CONTAINER_START_S = 60.0  # a port that is younger may belong to a container tha
 def _leaked_ports(context: Context) -> dict[str, int]:
     """Return the ports (`8080/tcp`) that a docker-proxy holds for no container, with its age in s.
 
-    The containers are listed before the processes: one that exits meanwhile is still on the list,
-    and the proxy of one that starts meanwhile has a low age. An ingress port has a docker-proxy
-    and no container, and is no leak.
+    The containers are listed before the processes. A container that exits in between is still on
+    the list, and the proxy of a container that starts in between has a low age. An ingress port
+    has a docker-proxy and no container, and is not a leak.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
@@ -113,7 +113,7 @@ LEAKED_PORTS = FactSource("engine.ports", _leaked_ports)
 
 
 def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
-    """Find ports that the Engine's network database keeps for a container that is gone.
+    """Find ports that the Engine's network database keeps for a removed container.
 
     An Engine that is killed while it removes a container keeps the container's ports, even across
     reboots.
@@ -129,7 +129,7 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
             )
 
 
-# -- Checks for containers whose log is too big, or has no limit on its size.
+# -- Container logs
 
 MAX_LOGS = 3
 BIG_LOG_BYTES = 1 << 30
@@ -162,7 +162,7 @@ BIG_LOGS = FactSource("engine.logs", _big_logs)
 def _check_logs(facts: Facts) -> Iterator[Finding]:
     """Find logs of more than 1 GiB, and containers that keep older log settings.
 
-    The limits in daemon.json are for containers that are created after they were set.
+    The limits in daemon.json apply only to containers that are created after they were set.
     """
     for log in facts[BIG_LOGS]:
         if log["size_bytes"] <= BIG_LOG_BYTES:
@@ -180,7 +180,7 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
         yield note(cause=cause, look=("docker ps --all",))
 
 
-# -- Checks that the Engine's HTTP proxies answer, and passes on the warnings of `docker info`.
+# -- Warnings and proxies
 
 
 def _check_warnings(facts: Facts) -> Iterator[Finding]:
@@ -194,7 +194,7 @@ def _check_warnings(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_proxy(facts: Facts) -> Iterator[Finding]:
-    """Find a proxy that does not answer. The Engine then pulls no images, and nothing says why."""
+    """Find a proxy that does not answer. The Engine then cannot pull images."""
     for proxy, answer in facts[INFO].get("proxies", {}).items():
         if answer != "connected":
             yield warning(

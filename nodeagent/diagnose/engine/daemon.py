@@ -46,7 +46,7 @@ from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import start_failures
 from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
 
-# -- Checks that the Engine's version and build suit nodeagent and the spec's kind of Swarm.
+# -- Version and build
 
 FIND_OTHER_BUILD = ("apt-cache policy docker.io docker-ce",)
 
@@ -71,7 +71,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
     is_classic = "classic" in (asked_mode, facts.known(MODE))
     if is_classic and installed_version_number(facts) >= CLUSTER_STORE_REMOVED_IN:
         yield _too_new_for_classic_finding(facts, installed)
-        return  # the one that still runs must not be restarted
+        return  # the older Engine that still runs must not be restarted
     running = running_info(facts).get("version")
     if running and running != installed:
         yield note(
@@ -114,7 +114,7 @@ def _check_build(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks that the Engine can use its data-root, and has left no data in another one.
+# -- Data root
 
 
 def _check_data_root(facts: Facts) -> Iterator[Finding]:
@@ -163,8 +163,9 @@ def _check_data_root(facts: Facts) -> Iterator[Finding]:
 def _data_root_fix(facts: Facts) -> Fixes:
     """Return the commands that give the Engine its data-root back.
 
-    The Engine is started only if the mount succeeds, because without its disk it would start afresh
-    in an empty directory. One that has already done so runs again even if the mount fails.
+    The Engine is started only if the mount succeeds, because without its disk it would start with
+    an empty directory. If it is already running that way, it is started again even if the mount
+    fails.
     """
     root = facts[DATA_ROOT]
     path = shlex.quote(root["path"])
@@ -201,7 +202,7 @@ def _why_root_is_unusable(root: DataRoot, *, is_used: bool) -> str:
     return ""
 
 
-# -- Checks that containerd has the socket which the Engine is configured to use.
+# -- containerd
 
 
 def _check_containerd(facts: Facts) -> Iterator[Finding]:
@@ -216,8 +217,8 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{socket} is gone, although {paths.CONTAINERD_UNIT} runs",
             evidence=(f"dockerd --containerd={socket}",),
-            # Containers keep running, and the Engine finds the new socket by itself. Docker creates
-            # a directory at that path if a container mounts the socket while it is gone.
+            # Containers keep running, and the Engine finds the new socket automatically. Docker
+            # creates a directory at that path if a container mounts the socket while it is gone.
             fix=(
                 restarts(
                     f"[ ! -d {path} ] || rmdir {path} && systemctl restart {paths.CONTAINERD_UNIT}"
@@ -227,7 +228,7 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks that the Engine answers at its socket in time, with an API that nodeagent speaks.
+# -- Socket and API
 
 PING_TIMEOUT_S = 1.1  # longer than a busy machine needs: a slower Engine counts as hung
 
@@ -240,7 +241,7 @@ class Ping(TypedDict, total=False):
     # answers, inactive, `status 500` and the like; or why there is no answer: directory, absent,
     # refused, timeout.
     state: str
-    by: str  # the name that the server gives itself
+    by: str  # the response's Server header
 
 
 def _ping_socket(context: Context) -> Ping:
@@ -321,7 +322,7 @@ def _check_socket(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_api(facts: Facts) -> Iterator[Finding]:
-    """Find an Engine that speaks only versions of its API that our client does not know.
+    """Find an Engine that supports only API versions that are too new for our client.
 
     Newer Engines drop old versions: 29.0 began with 1.44.
     """
@@ -353,11 +354,11 @@ def _check_api(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks that the Engine uses the storage driver that has its images.
+# -- Storage driver
 
 
 def _check_storage_driver(facts: Facts) -> Iterator[Finding]:
-    """Find images that an earlier storage driver keeps, and an Engine that fell back to vfs."""
+    """Find images left by an earlier storage driver, and an Engine that fell back to vfs."""
     info = facts[INFO]
     root = facts[DATA_ROOT]
     if not info:

@@ -1,7 +1,7 @@
 """The checks `eng.cfg.*`: that the Engine can start with daemon.json, and runs with what it says.
 
-Each check needs the one before it: the syntax, the keys and their types, the values, the options
-that exclude a Swarm, and then what differs from the running Engine.
+The checks build on each other: first the syntax, then the keys and their types, the values, the
+options that exclude a Swarm, and finally the differences from the running Engine.
 
 A running Engine has read the file at its start, or at a reload. If the file has not changed since,
 it is valid. A changed file is judged by dockerd itself.
@@ -58,7 +58,9 @@ from nodeagent.spec.engine_options import (
     first_problem,
 )
 
-# -- Checks that daemon.json can be read, and is JSON that this Engine accepts.
+EDIT_DAEMON_JSON = (safe(f"sudoedit {DAEMON_JSON}"),)  # only the owner knows what was meant
+
+# -- Syntax
 
 REFUSES_EMPTY_BEFORE = (23, 0)  # and a byte-order mark; newer Engines accept both
 
@@ -132,21 +134,17 @@ def _syntax_error_finding(facts: Facts, problem: JsonProblem) -> Finding:
 def _replace_file_commands(facts: Facts) -> Fixes:
     """Return commands that move an unusable daemon.json away and open a new one in an editor.
 
-    The comment reminds the user of data-root, without which the Engine starts afresh in an empty
+    The comment reminds the user of data-root, without which the Engine starts with an empty
     directory.
     """
     content = f'{{}}, or {{"data-root": …}} if its data is not in {daemon_json.DEFAULT_DATA_ROOT}'
     return (move_away_command(facts, DAEMON_JSON), safe(f"sudoedit {DAEMON_JSON}", comment=content))
 
 
-# -- Checks that dockerd accepts the options, by what it says of them.
-#
-# That is the error of `dockerd --validate`, or the line with which the Engine has exited. The first
-# exists only since 23.0, and tries few values. So until dockerd has spoken, the rules count that
-# the step `engine` applies before it writes the file.
+# -- Options that dockerd refuses
 
 UNKNOWN, TYPE, LOG_OPTIONS, VALUE = "unknown", "type", "logopts", "value"  # end the checks' ids
-# dockerd's words for each of them. Any other refusal is that of a value.
+# The text of dockerd's error for each kind. Any other refusal counts as a wrong value.
 _KIND_BY_WORDS = {
     "don't match any configuration option": UNKNOWN,
     "cannot unmarshal": TYPE,
@@ -157,7 +155,12 @@ _REFUSES_FILE = r"unable to configure the Docker daemon with file \S+: (.*)"
 
 
 def _check_options(kind: str, facts: Facts) -> Iterator[Finding]:
-    """Find the options of one kind with which the Engine does not start."""
+    """Find the options of one kind with which the Engine does not start.
+
+    dockerd's own error decides: that of `dockerd --validate`, or the line with which the Engine
+    exited. `--validate` exists only since 23.0, and tests few values. If dockerd has reported
+    nothing, the rules apply that the step `engine` uses before it writes the file.
+    """
     file, options = facts[OPTIONS_FILE], daemon_json_options(facts)
     if kind == VALUE and (options.get("tls") or options.get("tlsverify")):
         for option_and_path in file.get("missing", ()):
@@ -179,7 +182,7 @@ def _check_options(kind: str, facts: Facts) -> Iterator[Finding]:
 
 
 def _refusal(facts: Facts) -> str:
-    """Return what dockerd says against daemon.json; "" for nothing."""
+    """Return dockerd's error about daemon.json; "" if there is none."""
     if error := validation_error(facts):
         match = re.search(_REFUSES_FILE, error)
         return match[1] if match else ""  # else it refuses its flags, which unit.docker reports
@@ -194,7 +197,7 @@ def _refusal(facts: Facts) -> str:
 
 
 def _has_value(message: str, value: Any) -> bool:
-    """Whether a message has an option's value. A short one may occur in it by chance."""
+    """Whether a message contains an option's value. A short value could match by chance."""
     entries = value if isinstance(value, list) else [value]
     return any(isinstance(each, str) and len(each) > 3 and each in message for each in entries)
 
@@ -269,7 +272,7 @@ def _check_flags(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Checks for options that exclude a native Swarm, such as `live-restore`.
+# -- Conflicts with a native Swarm
 
 
 def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
@@ -300,7 +303,7 @@ def _conflicting_settings(facts: Facts) -> Iterator[tuple[str, str]]:
     options = daemon_json_options(facts)
     for key in start_failures.INCOMPATIBLE_WITH_SWARM:
         if key in REMOVED_IN and installed_version_number(facts) >= REMOVED_IN[key]:
-            continue  # the Engine does not know it, which another check says
+            continue  # the Engine does not know it, which another check reports
         if options.get(key) or flag_value(facts, key, "false") != "false":
             yield key, key
     flags = {key: flag["values"] for key, flag in dockerd_flags_by_name(facts).items()}
@@ -308,7 +311,7 @@ def _conflicting_settings(facts: Facts) -> Iterator[tuple[str, str]]:
         yield "firewall-backend", "firewall-backend is nftables"
 
 
-# -- Checks that daemon.json has what the agent applied, and that the running Engine has read it.
+# -- Drift
 
 # What the step `engine` reports about the agent's options: a damaged record, a rollback, and an
 # option that a classic Swarm needs and the owner has changed.
@@ -322,8 +325,8 @@ AGENT_OPTION_CODES: StepFilter = (
 def _check_agent_options(facts: Facts) -> Iterator[Finding]:
     """Find options that the agent has applied and somebody has removed from daemon.json.
 
-    The step `engine` only says that it will write the file, and this check says why. An option
-    whose value was changed belongs to the owner from then on, and the agent leaves it alone.
+    The step `engine` only reports that it will write the file, and this check explains why. An
+    option whose value was changed belongs to the owner from then on, and the agent leaves it alone.
     """
     yield from step_findings(facts, "engine", AGENT_OPTION_CODES)
     applied = facts[APPLIED_OPTIONS]
@@ -419,9 +422,7 @@ def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
             yield f"{key} is not in {DAEMON_JSON} and {in_use} in the running Engine"
 
 
-# -- The finding for a daemon.json with which the Engine does not start.
-
-EDIT_DAEMON_JSON = (safe(f"sudoedit {DAEMON_JSON}"),)  # only the owner knows what was meant
+# -- Start failures
 
 
 def _start_failure_finding(

@@ -1,4 +1,7 @@
-"""What the Engine's files say, also while it is down: its data-root, containers and logs."""
+"""Reads the Engine's files, which works even while it is down: data-root, containers and logs.
+
+It also finds the addresses of the ingress sandbox, for which the Engine need not answer either.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ from nodeagent.machine.model import CommandWord
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.spec import daemon_json
 
-# -- Finds the Engine's data-root and counts what is in it, which works while the Engine is down.
+# -- Data root
 
 
 def data_root(context: Context) -> str:
-    """Return where the Engine keeps its data, by its flags and its file.
+    """Return the directory in which the Engine keeps its data, from its flags and daemon.json.
 
     Several sources call this, so it uses only the unit properties that they share. It misses a flag
     that is set in a variable, such as $DOCKER_OPTS of /etc/default/docker.
@@ -49,7 +52,7 @@ class DataRoot(TypedDict):
     has_swarm: bool
     images: dict[str, int]  # their number, by the storage driver that keeps them
     containers: int
-    default_images: dict[str, int]  # those left in the default data-root, if this is another one
+    default_images: dict[str, int]  # those left in the default data-root, if `path` is elsewhere
     default_containers: int
 
 
@@ -113,7 +116,7 @@ def _missing_mount(context: Context, root: str) -> str:
 DATA_ROOT = FactSource("engine.root", _inspect_data_root)
 
 
-# -- The checks of what the Engine runs: crash loops, leaked ports, big logs, and its own warnings.
+# -- Containers
 
 
 def read_containers(context: Context) -> list[StoredContainer]:
@@ -144,7 +147,7 @@ def container_title(container: StoredContainer) -> str:
     return f"container {container['name']}"
 
 
-# -- Reads the ends of containers' log files, once for all sources. They may hold secrets.
+# -- Container logs
 
 MAX_AGE_S = 300.0  # of a log's last line
 MAX_LOGS = 20  # those that were written last
@@ -152,7 +155,10 @@ LOG_TAIL_BYTES = 8192
 
 
 def read_log_tails(context: Context) -> list[tuple[StoredContainer, str]]:
-    """Return the end of each recently written log, in its driver's format, the newest first."""
+    """Return the end of each recently written log, in its driver's format, the newest first.
+
+    The text may contain secrets. Use this with `Context.cached`.
+    """
     since = context.probes.clock()["now"] - MAX_AGE_S
     logs = []
     for container in context.cached(read_containers):
@@ -177,14 +183,14 @@ def written_at(context: Context, path: str) -> float:
     return file.mtime_s if file else 0.0
 
 
-# -- Lists the running containers that would stay stopped after a restart of the Engine.
+# -- Containers without a restart policy
 
 
 def _containers_without_restart(context: Context) -> list[str]:
     """Return the running containers that would stay stopped after a restart of the Engine.
 
-    Swarm tasks are replaced, and containers with a restart policy are restarted. One that is
-    removed on exit (`--rm`) cannot be started again. This reads the Engine's files, because the
+    Swarm tasks are replaced, and containers with a restart policy are restarted. A container that
+    is removed on exit (`--rm`) cannot be started again. This reads the Engine's files, because the
     Engine may not answer.
     """
     if not context.is_active(paths.ENGINE_UNIT):
@@ -201,18 +207,19 @@ def _containers_without_restart(context: Context) -> list[str]:
 UNRESTARTED = FactSource("engine.unrestarted", _containers_without_restart)
 
 
-# -- Finds the addresses of the network namespace to which the Engine forwards ingress ports.
-#
-# Since 29.8 these ports are mapped as a container's are, in the chain DOCKER and with a
-# docker-proxy (https://github.com/moby/moby/pull/53118). Only their destination tells them from a
-# container's. The kernel is asked, because a manager without a leader does not describe its
-# networks.
+# -- Ingress sandbox
 
 SANDBOX = "/run/docker/netns/ingress_sbox"
 
 
 def ingress_addresses(context: Context) -> set[str]:
-    """Return the sandbox's IP addresses; none outside a Swarm. Only root may ask."""
+    """Return the addresses to which the Engine forwards ingress ports; none outside a Swarm.
+
+    Since 29.8 these ports are mapped like a container's, in the chain DOCKER and with a
+    docker-proxy (https://github.com/moby/moby/pull/53118), so only their destination distinguishes
+    them. The kernel is queried, because a manager without a leader does not describe its networks.
+    Needs root.
+    """
     if not context.probes.is_root():
         raise PermissionError(1, "", SANDBOX)
     try:

@@ -1,7 +1,10 @@
 """The facts about the Docker Engine: its unit, its API, its journal, its program and daemon.json.
 
-The last two parts have what the findings about the Engine share. The checks are in the other
-modules of this folder.
+It also defines the fixes and the lists of dependent checks that findings about the Engine share.
+The checks are in the other modules of this folder.
+
+Facts go into bundles that people send to others. Values that may be secret are therefore masked
+here, and all checks work without them.
 """
 
 from __future__ import annotations
@@ -30,7 +33,11 @@ from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import daemon_json, document
 from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 
-# -- Reads how systemd starts docker.service: the flags of dockerd, its drop-ins, and its state.
+SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
+DAEMON_JSON = str(paths.DAEMON_JSON)
+CLOCK_TOLERANCE_S = 1.0  # between a file's time and systemd's, which come from two clocks
+
+# -- The systemd unit
 
 
 class DockerdFlagFacts(TypedDict):
@@ -53,7 +60,7 @@ class EngineService(TypedDict):
 def _show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], list[str]]:
     """Return the command of docker.service, its drop-ins, and its environment files.
 
-    The variables of these files are put into the command.
+    The variables of these files are substituted into the command.
     """
     properties = ",".join(PROPERTIES)
     output = context.output("systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT)
@@ -125,13 +132,13 @@ def flag_value(facts: Facts, name: str, default: str = "") -> str:
     return option["values"][-1] if option else default
 
 
-# -- Reads what the running Engine says of itself, as in `docker info`, and tries its proxies.
+# -- `docker info`
 
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 
 
 class EngineInfoFacts(TypedDict, total=False):
-    """What checks need of GET /info and GET /version; nothing while the Engine is down."""
+    """The needed parts of GET /info and GET /version; empty while the Engine is down."""
 
     version: str
     api: list[str]  # the oldest and the newest API version that it supports
@@ -187,15 +194,9 @@ def running_options(facts: Facts) -> Options:
     return running_info(facts).get("options") or {}
 
 
-# -- Reads the Engine's API for all sources of facts.
-#
-# Nothing touches the Engine's socket while its unit is inactive, because systemd would then start
-# the Engine. A source returns an empty value instead.
+# -- API queries
 
-SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
 CALL_TIMEOUT_S = 0.6
-
-
 # A worker's Engine refuses these, and logs an error each time.
 MANAGER_PATHS = ("/nodes", "/services", "/tasks")
 
@@ -203,7 +204,8 @@ MANAGER_PATHS = ("/nodes", "/services", "/tasks")
 def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Return the body of the Engine's answer; raises HostError for any status but 200.
 
-    It also does while the Engine's unit is inactive, which a connection would start.
+    It also raises, without connecting, while the Engine's unit is inactive: a connection would make
+    systemd start the Engine.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         raise HostError("ask", "the Docker Engine", "it does not run")
@@ -227,7 +229,7 @@ def try_engine_query(
     return None
 
 
-# -- Reads the errors and warnings that the Engine has logged since its last start.
+# -- The Engine's journal
 
 JOURNAL_LINES = 200
 MAX_LINES = 60  # of the Engine's log
@@ -237,7 +239,7 @@ FAILED_LINE = "docker.service: Failed with result"
 
 
 def log_line_time(line: str) -> float:
-    """Return when dockerd wrote a line, in s since 1970; 0 if it does not say."""
+    """Return when dockerd wrote a line, in s since 1970; 0 if it has no timestamp."""
     time = re.match(r'time="(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d[.\d]*(?:Z|[+-]\d\d:\d\d))"', line)
     return parse_timestamp(time[1]) if time else 0.0
 
@@ -300,15 +302,15 @@ def search_exit_log(facts: Facts, pattern: str) -> re.Match[str] | None:
     return None
 
 
-# -- Asks the installed dockerd for its version, and has it validate daemon.json.
+# -- The dockerd binary
 
 
 class DockerdProgram(TypedDict):
     """The installed dockerd, which may be newer than the one that runs."""
 
     version: str  # "" if there is none
-    # Whether it supports Consul as its cluster-store. None if that does not matter, or the Engine
-    # runs and so has proved it: finding out means searching the whole binary.
+    # Whether it supports Consul as its cluster-store. Finding out means searching the whole binary,
+    # so this is None if it does not matter, or if the Engine runs and has thereby proved it.
     has_consul: bool | None
     refusal: str | None  # of daemon.json: "" if it accepts the file, None if it cannot be asked
 
@@ -331,7 +333,7 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
     """Return dockerd's error about daemon.json; "" if it accepts it, None if it cannot be asked.
 
     An Engine before 23.0 can validate only with the help of another file, and diagnose writes none.
-    Only root can have it read the keys that daemon.json names.
+    Validation also needs root, to read the key files that daemon.json refers to.
     """
     if not context.exists(paths.DAEMON_JSON) or not context.probes.is_root():
         return None
@@ -391,17 +393,10 @@ def validation_error(facts: Facts) -> str | None:
     return facts[PROGRAM].get("refusal")
 
 
-# -- Reads daemon.json, and what the agent has applied to it.
-#
-# Facts go into bundles that people send to others, so values that may be secret are masked here,
-# and all checks work without them.
+# -- daemon.json
 
 # Options whose value is a file that has to be there.
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
-
-CLOCK_TOLERANCE_S = 1.0  # between a file's time and systemd's, which come from two clocks
-
-DAEMON_JSON = str(paths.DAEMON_JSON)
 
 
 class JsonProblem(TypedDict):
@@ -414,7 +409,7 @@ class JsonProblem(TypedDict):
 
 
 class OptionsFile(TypedDict, total=False):
-    """daemon.json. One that cannot be read has a `state`, and little else."""
+    """The content of daemon.json. If the file cannot be read, little but `state` is set."""
 
     state: str  # absent | dangling (a link to nothing) | directory | unreadable | file
     why: str  # why it is unreadable
@@ -445,7 +440,7 @@ def _options_file(context: Context) -> OptionsFile:
 
 
 def options_in(file: OptionsFile | None) -> Options:
-    """Return the options in daemon.json, as far as they can be read."""
+    """Return the options in daemon.json; {} if they cannot be read."""
     options = file.get("options") if file else None
     return options if isinstance(options, dict) else {}
 
@@ -509,11 +504,11 @@ def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonProblem:
 
 
 class AppliedOptions(TypedDict):
-    """What the agent has put into daemon.json."""
+    """The options that the agent has written to daemon.json."""
 
     options: Options  # flat
     since: float  # when it saw the Engine run with them, in s since 1970
-    is_busy: bool  # it is about to restart the Engine, or to see whether it runs as it should
+    is_busy: bool  # it is about to restart the Engine, or to verify that it runs
 
 
 def _applied_options(context: Context) -> AppliedOptions:
@@ -540,7 +535,7 @@ def is_agent_restarting_engine(facts: Facts) -> bool:
 
 
 def daemon_json_options(facts: Facts) -> Options:
-    """Return the options in daemon.json, as far as they can be read."""
+    """Return the options in daemon.json; {} if they cannot be read."""
     return options_in(facts[OPTIONS_FILE])
 
 
@@ -558,17 +553,13 @@ def short_json(value: Any) -> str:
     return text
 
 
-# -- What the findings about the Engine share: which checks they require and explain, and fixes.
+# -- Shared fixes and dependencies
 
 RESTART_ENGINE = (restarts_engine("systemctl restart docker.service"),)
-START_ENGINE = (
-    safe("systemctl reset-failed docker.service"),
-    *RESTART_ENGINE,
-)  # even after the start limit
-RESUME_AND_APPLY = (
-    restarts("nodeagent resume"),
-    restarts("nodeagent apply"),
-)  # has the agent restore its own files
+# Works even after the unit has hit its start limit.
+START_ENGINE = (safe("systemctl reset-failed docker.service"), *RESTART_ENGINE)
+# Makes the agent restore its own files.
+RESUME_AND_APPLY = (restarts("nodeagent resume"), restarts("nodeagent apply"))
 REQUIRES_SOCKET = ("eng.socket",)  # for the checks of a running Engine's answers
 REQUIRES_ENGINE = ("unit.docker", "eng.socket")  # for the checks in later layers that query it
 # The checks that fail on a node that cannot take part in its Swarm.
@@ -589,7 +580,7 @@ def with_start_if_down(facts: Facts, commands: Fixes) -> Fixes:
     return (*commands, *START_ENGINE)
 
 
-# -- Takes the cause out of an error of the Engine, to which each layer has added its own words.
+# -- Unwrapping error messages
 
 # What each layer adds to an error: moby daemon/cluster/executor/container/controller.go and
 # daemon/internal/libcontainerd/remote/client.go, containerd's shim, and runc's libcontainer.

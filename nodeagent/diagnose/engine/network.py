@@ -33,15 +33,13 @@ from nodeagent.shared.findings import Facts, Finding, failure, post_startup_chec
 from nodeagent.shared.fixes import Fixes, restarts, safe
 from nodeagent.spec import daemon_json
 
-# -- Checks that the Engine's chains are in iptables.
-#
-# Another program may remove them under a running Engine, which does not notice.
+# -- iptables chains
 
 MAX_RULES = 50
 
 
 class Chains(TypedDict, total=False):
-    """The Engine's part of iptables; nothing while it is down."""
+    """The Engine's chains and rules in iptables; empty while the Engine is down."""
 
     chains: list[str]  # `TABLE NAME`
     jumps: list[str]  # into them: `TABLE FROM TO`
@@ -98,7 +96,10 @@ OTHER_CHAINS = FactSource("engine.firewall.other", _other_rule_set)
 
 
 def _check_iptables(facts: Facts) -> Iterator[Finding]:
-    """Find rules of the Engine that another program flushed, or that are in another rule set."""
+    """Find rules of the Engine that another program flushed, or that are in another rule set.
+
+    A running Engine does not notice when its rules are removed.
+    """
     if not _makes_iptables_rules(facts):
         return
     rules = facts[CHAINS]
@@ -156,7 +157,7 @@ def _describe_lost_rules(facts: Facts, rules: Chains) -> str:
 def _other_rule_set_finding(other: OtherChains, *, is_moved: bool) -> Finding:
     """Return the finding for rules of the Engine in the rule set that `iptables` no longer uses.
 
-    The two sets are nft and legacy. `is_moved` says that the current one has none of its rules.
+    The two sets are nft and legacy. With `is_moved`, the current set has none of these rules.
     """
     current = other["shown"]
     name = other["name"]
@@ -174,13 +175,13 @@ def _other_rule_set_finding(other: OtherChains, *, is_moved: bool) -> Finding:
         return warning(cause=cause, evidence=evidence, fix=fix)
     return failure(
         cause=f"{cause}: new networks lose all packets",
-        evidence=(*evidence,),
+        evidence=evidence,
         fix=fix,
         explains=BROKEN_WITHOUT_SWARM,
     )
 
 
-# -- Checks that the bridges of the Engine's networks exist, and have their addresses.
+# -- Bridges
 
 
 class BridgeNetwork(TypedDict):
@@ -250,14 +251,14 @@ def _check_bridges(facts: Facts) -> Iterator[Finding]:
             )
 
 
-# -- Checks that the DNS servers answer which the option `dns` of daemon.json gives to containers.
+# -- The `dns` option
 
 DNS_TIMEOUT_S = 0.35
 MAX_DNS_SERVERS = 2  # each may be queried twice
 
 
 def _probe_dns_servers(context: Context) -> dict[str, str]:
-    """Return what each DNS server that daemon.json names answers.
+    """Return what each DNS server listed in daemon.json answers.
 
     A `loopback` server is not queried: in a container, that address is not this machine.
     """
@@ -284,7 +285,7 @@ DNS_ANSWERS = FactSource("engine.dns", _probe_dns_servers)
 def _check_dns(facts: Facts) -> Iterator[Finding]:
     """Find DNS servers of containers that do not answer.
 
-    Any answer is fine. 127.0.0.1 never is right: in a container, that is the container itself.
+    Any answer is fine. 127.0.0.1 is never right: in a container, that is the container itself.
     """
     answers = facts[DNS_ANSWERS]
     running = running_info(facts).get("version", "")
@@ -299,9 +300,8 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
     silent = {server: answer for server, answer in answers.items() if answer in no_answers}
     for server, answer in silent.items():
         reason = f"which does not answer ({answer})"
-        fix: Fixes = (
-            safe(f"sudoedit {paths.DAEMON_JSON}", comment="dns"),
-        )  # eng.cfg.drift follows
+        # After the edit, eng.cfg.drift advises the restart.
+        fix: Fixes = (safe(f"sudoedit {paths.DAEMON_JSON}", comment="dns"),)
         if answer == "loopback":
             reason = "which in a container is the container itself"
         elif server == ADDRESS:

@@ -19,7 +19,7 @@ from nodeagent.diagnose.network.ports import LISTENERS
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import restarts, safe
 
-# Files that daemons of a node write to all the time: the newest is a lower bound for the time.
+# Files that a node's daemons write constantly. The newest gives a lower bound for the time.
 OFTEN_WRITTEN_FILES = (
     f"{JOURNAL}/*/system.journal",
     f"{paths.CONSUL_DATA}/serf/local.snapshot",
@@ -38,11 +38,11 @@ SWARM_CERTIFICATES = "swarm/certificates/*.crt"  # below the Engine's data-root
 # The cloud's metadata service, whose Date header gives the time.
 METADATA_URL = f"http://{METADATA_ADDRESS}/"
 MAX_SKEW_S = 60.0
-FATAL_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are made
+FATAL_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are issued
 MAX_UNSYNCED_S = 900.0  # how long after boot a time service may take to reach its servers
 
 SYNC_CLOCK = (restarts("timedatectl set-ntp true; systemctl restart systemd-timesyncd"),)
-# With a wrong clock, certificates are not valid yet, or no longer.
+# With a wrong clock, certificates are not valid yet, or appear to have expired.
 BROKEN_BY_WRONG_CLOCK = (*BROKEN_WITHOUT_CLUSTER, "host.clock.sync")
 
 

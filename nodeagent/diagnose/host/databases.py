@@ -37,9 +37,9 @@ BROKEN_WITHOUT_DATABASE = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status"
 
 
 class Databases(TypedDict):
-    troubles: dict[str, str]  # by path, the error of each that cannot be opened
+    troubles: dict[str, str]  # by path, the error of each database that cannot be opened
     # Whether containerd stores images or containers, which only its database records. With older
-    # Engines it only runs the containers.
+    # Engines, containerd only runs the containers.
     has_snapshots: bool
 
 

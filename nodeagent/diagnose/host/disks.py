@@ -27,11 +27,11 @@ from nodeagent.spec.engine_options import GRAPH_DRIVERS
 JOURNAL = "/var/log/journal"
 # A disk is nearly full if its free space is below both the share and the bytes.
 NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 10 * GIB
-MAX_DESCRIPTORS = 20_000  # of open files that are looked at
+MAX_DESCRIPTORS = 20_000  # open files that are examined
 MAX_DELETED = 5
 MIN_LOG_BYTES = 1 << 20  # a smaller log is not worth a line
 IMAGES_TIMEOUT_S = 3.0
-MAX_FILES = 500  # that are looked at in each directory of logs
+MAX_FILES = 500  # that are examined in each log directory
 
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
 # disk.
@@ -58,7 +58,7 @@ class AbsentDisk(TypedDict):
 
 class Disks(TypedDict):
     places: dict[str, FileSystem]  # by each directory that a node writes to
-    biggest: list[list[Any]]  # logs on disks that are short of space: path, bytes, the disk's bytes
+    biggest: list[list[Any]]  # logs on nearly full disks: path, bytes, the disk's bytes
     not_mounted: list[AbsentDisk]
 
 
@@ -85,7 +85,7 @@ def _is_low_on_space(space: FileSystem) -> bool:
 
 
 def _unmounted_disks(context: Context) -> list[AbsentDisk]:
-    """Return the disks that belong at or above containerd's directory, and are not there."""
+    """Return the disks that should be mounted at or above containerd's directory, but are not."""
     mount_points = possible_mount_points(Path(_containerd_root(context)))
     try:
         if not context.is_active(paths.CONTAINERD_UNIT):  # or systemd does not answer
@@ -108,7 +108,7 @@ def _containerd_root(context: Context) -> str:
 
 
 def _biggest_logs(context: Context, disk_sizes: Collection[int]) -> list[list[Any]]:
-    """Return the three biggest on these disks, of containers, the journal and /var/log."""
+    """Return the three biggest logs on these disks, from containers, the journal and /var/log."""
     patterns = (f"{data_root(context)}/containers/*/*.log", f"{JOURNAL}/*/*.journal", "/var/log/*")
     logs = context.files(*patterns, limit=MAX_FILES)
     biggest: list[list[Any]] = []
@@ -126,7 +126,7 @@ class UnusedImages(TypedDict):
 
 
 def _unused_images(context: Context) -> UnusedImages | None:
-    """Return those that no container has, if their disk is short of space."""
+    """Return the images that no container uses; None unless their disk is low on space."""
     places = _read_file_systems(context)
     if not any(map(_is_low_on_space, places.values())):
         return None
@@ -141,7 +141,7 @@ def _unused_images(context: Context) -> UnusedImages | None:
 
 
 class DeletedFile(TypedDict):
-    """A file without a name, which takes its space for as long as a process has it open."""
+    """A deleted file, which takes up space for as long as a process has it open."""
 
     path: str  # before it was deleted
     size_bytes: int
@@ -171,7 +171,7 @@ def _open_deleted_files(context: Context) -> list[DeletedFile]:
 
 
 def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile | None:
-    """Return None for a file that has another name, or was closed meanwhile."""
+    """Describe an open deleted file; None if it has another hard link, or has been closed."""
     pid = int(descriptor.split("/")[2])
     space = context.probes.space(descriptor)
     flags = re.search(
@@ -221,7 +221,7 @@ def _file_systems(facts: Facts) -> Iterator[tuple[str, FileSystem]]:
 
 
 def _check_read_only(facts: Facts) -> Iterator[Finding]:
-    """Find read-only file systems. The kernel remounts one so after a disk error, and runs on."""
+    """Find read-only file systems. The kernel remounts one read-only after a disk error."""
     for directory, space in _file_systems(facts):
         if space["is_read_only"]:
             yield failure(
@@ -248,11 +248,11 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
             severity="fail" if is_full else "warn",
             explains=BROKEN_WITHOUT_DISK if is_full else (),
         )
-        yield _with_what_fills(finding, facts, space)
+        yield _with_space_users(finding, facts, space)
 
 
-def _with_what_fills(finding: Finding, facts: Facts, space: FileSystem) -> Finding:
-    """Add what takes a disk's space. There is a fix only if that is one log."""
+def _with_space_users(finding: Finding, facts: Facts, space: FileSystem) -> Finding:
+    """Add what uses the disk's space. There is a fix only if that is a single log."""
     deleted = _big_deleted_file(facts, space["size_bytes"])
     if deleted is not None:
         show_holder = f"ps -fp {int(deleted['pid'])}  # the space is free when it ends"
@@ -317,7 +317,7 @@ def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
 
 def _truncate_command(file: DeletedFile) -> Fix:
     """Return the command that truncates a deleted log. Another kind of file may still be needed."""
-    # By the time this is typed, the descriptor may be another file's.
+    # By the time this is typed, the descriptor may refer to another file.
     same_file = f"{shlex.quote(file['descriptor'])} -maxdepth 0 -links 0 -inum {int(file['inode'])}"
     return loses_data(f"find -L {same_file} -exec truncate -s 0 {{}} +")
 
@@ -343,10 +343,10 @@ def _check_image_disk(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_inodes(facts: Facts) -> Iterator[Finding]:
-    """Find disks that have space left and no inodes: the error is the same, ENOSPC."""
+    """Find disks that have free space but no free inodes. The error is the same, ENOSPC."""
     for directory, space in _file_systems(facts):
         if not space["files"]:
-            continue  # it has no limit, as Btrfs
+            continue  # it has no limit, as on Btrfs
         free_share = space["free_files"] / space["files"]
         if free_share >= 0.05:
             continue

@@ -29,9 +29,9 @@ class MachineNames(TypedDict):
 
 
 def _machine_names(context: Context) -> MachineNames:
-    """Return what the machine is called by itself, its firmware and its provider; "" for unknown.
+    """Return the machine's own ids and name, and those from its firmware and its provider.
 
-    The source `identity` has what the node recorded of the same.
+    An unknown value is "". The source `identity` has the values that the node recorded.
     """
 
     def text(path: object) -> str:
@@ -52,11 +52,11 @@ MACHINE_NAMES = FactSource("host.identity", _machine_names)
 
 
 def is_copied_disk(facts: Facts, instance: str) -> bool:
-    """Whether the step `identity` takes this disk for a copy of another machine's.
+    """Whether the step `identity` treats this disk as a copy from another machine.
 
-    `instance` is the provider's id of this machine. One that differs from the record does not prove
-    a copy, because Proxmox and LXD assign a new one when they rename a machine. Other facts may be
-    missing; a disk then counts as a copy unless it is shown to be this machine's own.
+    `instance` is the provider's id for this machine. An id that differs from the recorded one does
+    not prove a copy, because Proxmox and LXD assign a new id when they rename a machine. If other
+    facts are missing, the disk counts as a copy unless it is shown to be this machine's own.
     """
     recorded = _identity_record(facts[IDENTITY])
     cards = facts.known(INTERFACES)
@@ -145,7 +145,7 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_hostname(facts: Facts) -> Iterator[Finding]:
-    """Compare the host name with the node's name in the cluster and with that of the next boot.
+    """Compare the host name with the node's name in the cluster, and with /etc/hostname.
 
     Consul and the Swarm know the node by the name with which it joined.
     """

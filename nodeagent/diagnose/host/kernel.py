@@ -15,15 +15,13 @@ from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import restarts, safe
 
-# -- Checks that the kernel can load the modules that containers need, and accounts for memory.
+# -- Modules and cgroups
 
 MODULES = ("overlay", "vxlan", "bridge", "br_netfilter", "veth")
 MODULE_BLACKLISTING = re.compile(  # modprobe.d(5)
     r"^[ \t]*(?:blacklist[ \t]+(\S+)|install[ \t]+(\S+)[ \t]+(?:/usr)?/bin/(?:false|true)).*$", re.M
 )
 MAX_MODULE_LIST_BYTES = 4_194_304  # for modules.dep; by default Probes.read returns only 256 KiB
-
-
 _ACCOUNTING_OFF = ("memory-accounting-off", "swap-accounting-off")
 
 
@@ -76,7 +74,7 @@ def _module_states(context: Context, directory: str, loaded: set[str]) -> dict[s
 
 
 def _blacklisted_modules(context: Context) -> dict[str, list[str]]:
-    """Return those of MODULES that a file forbids to load, each with the file and its line."""
+    """Return the blacklisted MODULES, each with the file and the line that blacklists it."""
     configs = (
         *context.probes.glob("/etc/modprobe.d/*.conf"),
         *context.probes.glob("/lib/modprobe.d/*.conf"),
@@ -142,8 +140,8 @@ def _check_kernel_modules(facts: Facts) -> Iterator[Finding]:
 def _check_cgroups(facts: Facts) -> Iterator[Finding]:
     """Find missing cgroups, and memory limits that have no effect because accounting is off.
 
-    The step `kernel` turns accounting on where it can, and says why where it cannot. Two cases are
-    only notes: a memory limit works without swap accounting, and a container cannot change its
+    The step `kernel` turns accounting on where it can, and reports why where it cannot. Two cases
+    are only notes: a memory limit works without swap accounting, and a container cannot change its
     host's kernel.
     """
     kernel = facts[KERNEL]
@@ -166,7 +164,7 @@ def _check_cgroups(facts: Facts) -> Iterator[Finding]:
         yield from step_findings(facts, "kernel")
 
 
-# -- Checks the sysctls with which the kernel forwards the packets of containers.
+# -- Forwarding sysctls
 
 # proc(5) and Documentation/admin-guide/sysctl
 SYSCTLS = {
@@ -176,7 +174,7 @@ SYSCTLS = {
 
 
 def _kernel_settings(context: Context) -> dict[str, int]:
-    """Return the kernel's settings, as far as this kernel has them."""
+    """Return the values of the SYSCTLS that this kernel has."""
     numbers = {}
     for name, path in SYSCTLS.items():
         text = context.read_text(f"/proc/sys/{path}").strip()

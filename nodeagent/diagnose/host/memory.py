@@ -1,4 +1,4 @@
-"""Checks that the machine has memory available, and that the OOM killer has ended no process."""
+"""Checks that the machine has memory available, and that the OOM killer has killed no process."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.shared.fixes import safe
 
-# The kernel's two lines on each kill, of mm/oom_kill.c: which limit was reached and by whom, then
-# what was killed. The number is the process's id.
+# The kernel logs two lines for each kill (mm/oom_kill.c): which limit was reached and by which
+# cgroup, and then what was killed. The number is the pid.
 OOM_LIMIT = re.compile(r"oom-kill:constraint=(\w+).*task_memcg=([^,]*),.*pid=(\d+)")
 OOM_KILL = re.compile(r"Killed process (\d+) \(([^)]*)\)")
 RECENT_OOM_KILL_S = 3600.0  # how long an OOM kill stays a warning after everything has recovered
@@ -104,8 +104,8 @@ def _check_memory(facts: Facts) -> Iterator[Finding]:
 def _oom_kill_finding(facts: Facts, kill: OomKill, now: float) -> Finding | None:
     """Return the finding for an OOM kill; None if it no longer matters.
 
-    A unit that is still down is a failure. One that is back, or a program of no unit, is a warning
-    for an hour.
+    It is a failure if the killed unit is still down. If the unit is running again, or the program
+    was in no unit, it is a warning for an hour.
     """
     unit = kill["unit"]
     properties = facts[UNITS].get(unit)

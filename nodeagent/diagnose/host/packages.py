@@ -10,8 +10,8 @@ from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 from nodeagent.shared.fixes import restarts
 
 DPKG = "/usr/bin/dpkg"
-# Debian's, Ubuntu's and Docker's packages of what a node runs. Those that are not installed have no
-# list of files, and are left out.
+# Debian's, Ubuntu's and Docker's packages of the programs that a node runs. A package that is not
+# installed has no file list, and is skipped.
 NEEDED_PACKAGES = (
     "containerd",
     "containerd.io",

@@ -1,4 +1,9 @@
-"""What can run out, and the counters in /proc and the errors in logs that show it."""
+"""The kinds of limits, and helpers that read their counters in /proc and their errors in logs.
+
+The limits and their errors are those of proc(5), getrlimit(2), inotify(7), keyrings(7),
+namespaces(7), arp(7), systemd.resource-control(5), and the kernel's admin-guide/sysctl and
+admin-guide/cgroup-v2.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +40,10 @@ from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer, parse_record
 from nodeagent.machine.linux import proc
 
-# -- Lists whatever can run out for a daemon or a container, and records how much of it is in use.
-#
-# The limits and their errors are those of proc(5), getrlimit(2), inotify(7), keyrings(7),
-# namespaces(7), arp(7), systemd.resource-control(5), and the kernel's admin-guide/sysctl and
-# admin-guide/cgroup-v2.
+# -- Kinds of limits
 
 NEAR_SHARE = 0.9  # of a limit: a lower use is not recorded, unless something was refused
-RECENT_S = 300.0  # an error or a kill that is older says nothing of now
+RECENT_S = 300.0  # an older error or kill no longer counts as current
 REFUSAL_WARNS_S = 3600.0  # how long a limit that was reached stays a warning
 
 # The Engine's libnetwork/ipamapi/contract.go (since 27) and network.go, and its endpoint.go.
@@ -55,7 +56,7 @@ class Limit(NamedTuple):
 
     content: str  # what is counted
     setting: str  # a sysctl, or else the property of a unit; "" if there is neither
-    error: str = ""  # a pattern for what a program logs when it is refused, in any case of letters
+    error: str = ""  # a case-insensitive pattern for the error that a refused program logs
     at_least: int = 0  # a limit is raised to at least this
     at_most: int = 1 << 62
     full_share: float = 0.98  # from which the use alone shows that the limit is reached
@@ -115,7 +116,7 @@ LIMITS = {
 
 @frozen_dataclass(kw_only=True)
 class Owner:
-    """Whose limit it is: a unit's, a container's, or else the machine's."""
+    """The owner of a limit: a unit, a container, or else the machine."""
 
     unit: str = ""  # or slice
     container: str = ""
@@ -124,7 +125,7 @@ class Owner:
 
 @frozen_dataclass(kw_only=True)
 class Usage(Owner):
-    """A limit that is near or reached. The fields are keys in bundles: add some, rename none."""
+    """A limit that is near or reached. The fields are keys in bundles, so never rename one."""
 
     kind: str  # a key of LIMITS
     limit: int
@@ -132,10 +133,10 @@ class Usage(Owner):
     source: str  # the file or the command that shows it
     subject: str = ""  # the mount point, the network or the user that it applies to
     holders: list[str] = field(default_factory=list)  # with their shares, the biggest first
-    error: str = ""  # who has recently logged which error that fits it
+    error: str = ""  # a recent matching error, and who logged it
     refused_s_ago: float | None = None  # at most; None if no refusal or kill is known
-    refusal: str = ""  # what is known of it
-    is_down: bool = False  # the owner has ended because of it
+    refusal: str = ""  # a description of that refusal or kill
+    is_down: bool = False  # the owner has exited because of the limit
     pid: int = 0  # for a limit of one process
     container_id: str = ""  # likewise; its first 12 digits
     hard_limit: int = 0  # of a resource limit
@@ -149,7 +150,7 @@ def is_near(used: int, limit: int) -> bool:
     return limit > 0 and used >= NEAR_SHARE * limit
 
 
-# -- Reads counters in /proc and /sys, and counts which containers and units hold something.
+# -- Counters and holders
 
 MAX_TABLE_BYTES = 32 << 20  # of a list of mounts, maps, watches or sockets
 MAX_COUNTING_S = 0.3  # for one pass through all processes
@@ -157,7 +158,7 @@ MAX_HOLDERS = 3
 
 
 def read(context: Context, path: str, max_bytes: int = 65_536) -> str:
-    """Return a file's text; "" if its process or cgroup has gone, or it is closed even to root."""
+    """Return a file's text; "" if its process or cgroup has gone, or even root cannot read it."""
     try:
         return context.probes.read(path, max_bytes) or ""
     except (HostError, PermissionError):
@@ -203,7 +204,7 @@ def list_processes(context: Context) -> list[int]:
 def count_by_process(
     context: Context, count: Callable[[int], int], pids: Iterable[int] | None = None
 ) -> dict[int, int]:
-    """Return what each process holds, by default of all, as far as MAX_COUNTING_S allows."""
+    """Return the count for each of `pids` (by default all processes), within MAX_COUNTING_S."""
     allowed_s = MAX_COUNTING_S * context.probes.timeout_factor
     deadline_s = context.probes.clock()["uptime_s"] + allowed_s
     counts = {}
@@ -234,9 +235,7 @@ def describe_biggest(totals: Counter[str]) -> list[str]:
     return [f"{name} ({held})" for name, held in totals.most_common(MAX_HOLDERS)]
 
 
-# -- Finds recent errors in the logs of daemons and containers that point to a limit.
-#
-# Only the words that match are kept: the rest of a line may hold a secret.
+# -- Errors in logs
 
 DAEMONS = (
     paths.ENGINE_UNIT,
@@ -256,7 +255,7 @@ class LoggedError(NamedTuple):
 
 
 def daemon_units(context: Context) -> dict[str, UnitProperties]:
-    """Return the daemons' units; none if systemd cannot be asked, which a limit may be why."""
+    """Return the daemons' units; {} if systemd does not answer, which a limit can cause."""
     try:
         return {name: context.unit(name) for name in DAEMONS}
     except HostError:
@@ -268,7 +267,7 @@ def has_failed(unit: UnitProperties) -> bool:
 
 
 def find_error(context: Context, kind: str, writer: str = "") -> str:
-    """Return a recent error that fits a kind of limit, of one writer or of any; "" for none."""
+    """Return a recent error that matches a kind of limit, from one writer or any; "" for none."""
     for error in context.cached(read_errors):
         if error.kind == kind and writer in ("", error.writer):
             return error.description
@@ -276,6 +275,10 @@ def find_error(context: Context, kind: str, writer: str = "") -> str:
 
 
 def read_errors(context: Context) -> list[LoggedError]:
+    """Return the recent errors in the logs of daemons and containers that point to a limit.
+
+    Only the matching words are kept, because the rest of a line may contain a secret.
+    """
     errors = []
     with contextlib.suppress(HostError):  # the counters are worth reading without the journal
         for unit, line in _daemon_lines(context):

@@ -1,7 +1,11 @@
 """Checks that no limit is reached: of the machine, of a daemon, or of one container.
 
-A limit that is reached is a failure, and explains what follows from it. One that is only near, or
-was reached long ago, is a note.
+A limit that is reached is a failure, and explains what follows from it. A limit that is only near,
+or was reached long ago, is a note.
+
+On a healthy node, the sources read counters and the ends of logs, and return nothing. Processes are
+scanned only if a counter is near its limit, or an error in a log points to a limit. counters.py
+defines the kinds of limits, and measurements.py measures them.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ BROKEN_BY_DAEMON = {
     paths.AGENT_UNIT: ("unit.agent", "ag.status", "ag.silent", "ag.watchdog", "consul.services"),
 }
 BROKEN_MACHINE = ("host.net.peers", "host.dns", "unit.*", *BROKEN_ENGINE, *BROKEN_CONSUL)
-# Without these, only a program that asks for one more fails. Until one has, that is a warning.
+# When these run out, only a program that requests another one fails. Until then it is a warning.
 SELDOM_NEEDED = ("subnets", "addresses", "aio", "ptys", "inotify-instances", "inotify-watches")
 # The counters that bundles of 0.2.0 have in the source `host.settings`.
 COUNTERS_IN_SETTINGS = (
@@ -85,14 +89,14 @@ def _check_container_limits(facts: Facts) -> Iterator[Finding]:
 
 
 def _load(entries: Iterable[JsonObject]) -> list[Usage]:
-    """Read facts, without the kinds and keys that only a later release knows."""
+    """Parse the facts, skipping the kinds and keys that only a later release knows."""
     names = {field.name for field in fields(Usage)}
     known = [entry for entry in entries if entry["kind"] in LIMITS]
     return [Usage(**{name: entry[name] for name in names & entry.keys()}) for entry in known]
 
 
 def _findings(usages: list[Usage]) -> Iterator[Finding]:
-    """Yield the worst first, and one for all tasks of a service that have reached one limit."""
+    """Yield the worst finding first, and a single finding for all tasks of one service."""
     reported = set()
     for usage in sorted(usages, key=lambda usage: SEVERITIES.index(_severity(usage))):
         whose = usage.host_path or _describe_owner(usage)
@@ -163,11 +167,11 @@ def _describe_owner(usage: Usage) -> str:
 
 
 def _describe(usage: Usage, severity: Severity) -> str:
-    """Return the cause: whose limit of what, its value and use, and what else there is room for."""
+    """Return the cause: the owner, the limit, its value and use, and details if they fit."""
     limit = LIMITS[usage.kind]
-    verb = "has reached"
+    state = "has reached"
     if severity == "info":
-        verb = "is near" if usage.refused_s_ago is None else "once reached"
+        state = "is near" if usage.refused_s_ago is None else "once reached"
     setting = f" ({limit.setting})" if usage.unit or "." in limit.setting else ""
     value = _format_amount(usage, usage.limit)
     amount = value
@@ -181,7 +185,7 @@ def _describe(usage: Usage, severity: Severity) -> str:
         detail = f", and {usage.refusal}"
     elif usage.holders and (usage.has_zombies or not (usage.container or usage.pid)):
         detail = f", most by {usage.holders[0]}"
-    cause = f"{_describe_owner(usage)} {verb} its limit of {limit.content}{setting}: {amount}"
+    cause = f"{_describe_owner(usage)} {state} its limit of {limit.content}{setting}: {amount}"
     if usage.kind == "space" and severity != "info":
         cause = f"{_describe_owner(usage)} is full: {amount}"
     return cause + detail if len(cause + detail) <= MAX_CAUSE_LENGTH else cause
@@ -199,7 +203,7 @@ def _consequences(usage: Usage) -> CheckPatterns:
         consequences = (*BROKEN_WITHOUT_DISK, *BROKEN_CONTAINERS)
         if usage.kind == "inodes":
             return ("host.disk.inodes", *consequences)
-        # If no big file is to be seen, that check may find a deleted one that is still open.
+        # If no big file is visible, that check may find a deleted one that is still open.
         return ("host.disk.space", *consequences) if usage.holders else consequences
     if usage.is_tmpfs:
         return ("use.disks", "use.packages", *BROKEN_CONTAINERS)
@@ -208,10 +212,7 @@ def _consequences(usage: Usage) -> CheckPatterns:
     return (*killed, *BROKEN_MACHINE)
 
 
-# -- Facts about whatever can run out for a daemon or a container, and about who holds it.
-#
-# On a healthy node, the sources read counters and the ends of logs, and return nothing. Processes
-# are gone through only where a counter is near its limit, or an error in a log points to one.
+# -- Sources of facts
 
 MAX_CONTAINERS = 32  # whose counters are read, unless with --deep
 
@@ -258,7 +259,7 @@ def _shared_cgroups(context: Context, programs: Iterable[measurements.Program]) 
 
 
 def _failed_daemons(context: Context) -> Iterator[Usage]:
-    """Return the limits for which daemons have ended. Their cgroups and counters have gone."""
+    """Yield the limits that made daemons exit. Their cgroups and counters no longer exist."""
     for name, unit in daemon_units(context).items():
         if not has_failed(unit):
             continue
@@ -326,7 +327,7 @@ def _container_usages(context: Context) -> list[JsonObject]:
 
 
 def _killed_containers(context: Context) -> Iterator[Usage]:
-    """Return the memory limits that have ended containers which should run, other than tasks."""
+    """Yield the memory limits that killed containers which should be running, except tasks."""
     for container in context.cached(read_containers):
         limit = find_number(r"^(\d+)$", container["limits"]["memory"])
         should_run = container["policy"] != "no" and not container["service"]
@@ -344,7 +345,7 @@ def _killed_containers(context: Context) -> Iterator[Usage]:
 
 
 def _container_spaces(context: Context) -> list[JsonObject]:
-    """A source of its own, because a volume on a network may hang."""
+    """Measure containers' file systems. It is a separate source, as a network volume may hang."""
     usages = []
     for container in context.cached(_examined_containers):
         for usage in measurements.container_space_usages(context, container):
@@ -357,18 +358,19 @@ CONTAINER_LIMITS = FactSource("limits.containers", _container_usages)
 CONTAINER_SPACES = FactSource("limits.volumes", _container_spaces)
 
 
-# -- Says how a limit that was reached is raised, now and lastingly.
-#
-# Commands name the new value, so that typing them twice does not raise it twice.
+# -- Advice for raising limits
 
 RAISE_FACTOR = 2  # for every limit, also that of a task that has run out of memory
 LAST_PORT = 65535
-DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes by itself
+DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes automatically
 PORT_REUSE = "net.ipv4.tcp_tw_reuse=1"  # of ports in TIME_WAIT
 
 
 def _advise(usage: Usage) -> Advice:
-    """Return the advice for a limit that is reached."""
+    """Return how to raise a limit that is reached, both immediately and permanently.
+
+    The commands state the new value, so that running them twice does not raise the limit twice.
+    """
     limit = LIMITS[usage.kind]
     raised = RAISE_FACTOR * max(usage.limit, usage.used or 0)
     value = min(max(raised, limit.at_least), limit.at_most)
@@ -405,7 +407,7 @@ def _sysctl_commands(kind: str, setting: str, value: int) -> Fixes:
 
 
 def _unit_commands(usage: Usage, value: int) -> Fixes:
-    """A lasting `set-property` would lose against an owner's override.conf, which sorts later."""
+    """Use a drop-in: the owner's override.conf would win over a persistent `set-property`."""
     unit = quote(usage.unit)
     setting = LIMITS[usage.kind].setting
     text = str(value)
@@ -417,10 +419,10 @@ def _unit_commands(usage: Usage, value: int) -> Fixes:
     section = "Slice" if usage.unit.endswith(".slice") else "Service"
     directory = quote(f"/etc/systemd/system/{usage.unit}.d")
     write = f"printf '[{section}]\\n{setting}={text}\\n' >{directory}/zz-{setting}.conf"
-    lasting = f"mkdir -p {directory} && {write} && systemctl daemon-reload"
+    persist = f"mkdir -p {directory} && {write} && systemctl daemon-reload"
     if usage.is_down:
-        return (safe(lasting), safe(f"systemctl reset-failed {unit} && systemctl start {unit}"))
-    return (safe(now), safe(lasting))
+        return (safe(persist), safe(f"systemctl reset-failed {unit} && systemctl start {unit}"))
+    return (safe(now), safe(persist))
 
 
 def _soft_and_hard(usage: Usage, value: int) -> str:
@@ -451,7 +453,7 @@ def _for_container(usage: Usage, value: int) -> Advice:
     name = quote(usage.container)
     if usage.kind == "open-files":
         limits = _soft_and_hard(usage, value)
-        # By the time this is typed, the pid may be another program's.
+        # By the time this is typed, the pid may belong to another program.
         is_same = f"grep -qs {quote(usage.container_id)} /proc/{int(usage.pid)}/cgroup"
         command = f"{is_same} && prlimit --pid {int(usage.pid)} --nofile={limits}"
         return _until_recreated(command, f"--ulimit nofile={limits}")
@@ -459,7 +461,7 @@ def _for_container(usage: Usage, value: int) -> Advice:
         note = "nothing waits for its processes: create it again with --init"
         command = f"docker update --pids-limit {value} {name}"
         return Advice((safe(command),), (note,) if usage.has_zombies else ())
-    # The Engine refuses a limit above that for memory and swap, which is twice it by default.
+    # The Engine refuses a memory limit above the limit for memory plus swap, by default twice it.
     update = safe(f"docker update --memory {value} --memory-swap {2 * value} {name}")
     return Advice((update, safe(f"docker start {name}")) if usage.is_down else (update,))
 
@@ -498,8 +500,8 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
         return _update_service(usage, f"--mount-add {quote(mount)}")
     remount = f"mount --namespace {_container_pid(usage)} -o remount,{option} {quote(path)}"
     is_shm_size = path == "/dev/shm" and not is_inodes
-    lasting = f"--shm-size {value}" if is_shm_size else f"--tmpfs {path}:{option}"
-    return _until_recreated(remount, lasting)
+    run_option = f"--shm-size {value}" if is_shm_size else f"--tmpfs {path}:{option}"
+    return _until_recreated(remount, run_option)
 
 
 def _for_networks(usage: Usage) -> Advice:

@@ -26,7 +26,7 @@ from nodeagent.machine.linux.proc import parse_mount_table, paths_by_controller
 from nodeagent.machine.linux.proc_net import ROUTE_TABLE, Route, parse_routes, parse_sockets
 from nodeagent.machine.probes.protocol import Space
 
-# -- Measures the limits that the kernel has for the whole machine, or for each of its users.
+# -- Kernel limits
 
 MAX_DESCRIPTORS = 5000  # of one process, whose links are read
 CONNTRACK_SAMPLE_BYTES = 1 << 20
@@ -141,7 +141,7 @@ def _busiest_interfaces(context: Context) -> list[str]:
 
 
 def _keys(context: Context) -> Iterator[Usage]:
-    """runc makes a key for each container. Another user's quota matters only after an error."""
+    """runc creates a key for each container. Another user's quota matters only after an error."""
     quotas = re.findall(
         r"^ *(\d+): +\d+ \d+/\d+ (\d+)/\d+ (\d+)/",
         counters.read(context, "/proc/key-users"),
@@ -244,7 +244,7 @@ def _namespaces(context: Context) -> Iterator[Usage]:
 
 
 def _maps_of_ended_containers(context: Context) -> Iterator[Usage]:
-    """Find programs that do not start with a low vm.max_map_count, and say so, as Elasticsearch."""
+    """Find programs, such as Elasticsearch, that refuse to start with a low vm.max_map_count."""
     for container in context.cached(read_containers):
         has_ended = container["exit_code"] and container["state"] in ("exited", "restarting")
         error = find_error(context, "maps", container["id"]) if has_ended else ""
@@ -262,12 +262,12 @@ def _maps_of_ended_containers(context: Context) -> Iterator[Usage]:
                 return
 
 
-# -- Measures the limits of a unit or a container: those of its cgroup, and of its processes.
+# -- Cgroup and process limits
 
 CGROUPS = "/sys/fs/cgroup"
 UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes a number near 2**63 for no limit
 MAX_PROCESSES = 64  # of one container, whose open files are counted
-LOW_FILE_LIMIT = 4096  # above it, only the first process is looked at until there is an error
+LOW_FILE_LIMIT = 4096  # above it, only the first process is examined until there is an error
 STALLED_PERCENT = 10  # of the last 10 s, in which all its tasks waited for memory
 
 
@@ -302,7 +302,7 @@ class Program:
     cgroups: tuple[Cgroup, ...]
 
     def owns(self, cgroup: Cgroup) -> bool:
-        """Whether a cgroup is its own. Without the controller, a process is in one above."""
+        """Whether this is the program's own cgroup. Without the controller, it is in a parent."""
         return self.writer in cgroup.path
 
 
@@ -513,9 +513,7 @@ def _memory_maps(context: Context, program: Program) -> Iterator[Usage]:
             return
 
 
-# -- Measures the Engine's address pools, and the addresses of its bridge networks.
-#
-# Each such network has a route and a bridge, so the Engine is asked only if those show a shortage.
+# -- Address pools and bridges
 
 # The Engine's libnetwork/ipamutils/utils.go
 DEFAULT_POOLS = (
@@ -528,6 +526,11 @@ RESERVED_ADDRESSES = 3  # the network's, the gateway's, and that for broadcasts
 
 
 def address_usages(context: Context) -> Iterator[Usage]:
+    """Measure the Engine's address pools, and the addresses of its bridge networks.
+
+    Each such network has a route and a bridge, so the Engine is queried only if these show a
+    shortage.
+    """
     routes = _link_routes(context)
     yield from _subnets(context, routes)
     yield from _bridge_addresses(context, routes)
@@ -611,14 +614,14 @@ def _network_of(context: Context, subnet: IPv4Network) -> tuple[str, IPv4Network
     return "", None
 
 
-# -- Measures the machine's file systems in memory, and those that only containers write to.
+# -- tmpfs and volumes
 
 SHM = "/dev/shm"
 DEFAULT_SHM_BYTES = 64 * MIB  # of a container
 # runc writes to /tmp for each `docker exec` and each health check.
 HOST_TMPFS = ("/run", "/tmp", SHM)
 MAX_FREE_BYTES = 512 * MIB  # with more, a file system is not near its limit, whatever its size
-MAX_FILES = 200  # that are looked at on each of two levels
+MAX_FILES = 200  # that are examined on each of two levels
 
 
 def host_tmpfs_usages(context: Context) -> Iterator[Usage]:

@@ -30,7 +30,7 @@ class InterfaceFacts(TypedDict):
 class NetworkInterfaces(TypedDict):
     cards: dict[str, InterfaceFacts]
     address: str  # this node's address in the cluster
-    problem: str  # why it has none: the spec's `address` matches several here, or none
+    problem: str  # why it has none: the spec's `address` matches several addresses, or none
 
 
 def _interfaces(context: Context) -> NetworkInterfaces:
@@ -49,7 +49,7 @@ def interface_addresses(interfaces: NetworkInterfaces | None) -> list[str]:
 
 
 def read_own_address(context: Context) -> tuple[str, str]:
-    """Return this node's cluster address and "", or "" and why it has none."""
+    """Return this node's cluster address and "", or else "" and the reason why it has none."""
     if context.spec is None:
         return "", ""
     try:
@@ -63,7 +63,7 @@ INTERFACES = FactSource("net.cards", _interfaces)
 
 
 def cluster_address_of(facts: Facts) -> str:
-    """Return the cluster address: the one that the spec selects now, else the recorded one."""
+    """Return the cluster address: as the spec selects it now, or else as it was recorded."""
     return facts[INTERFACES]["address"] or _recorded_address(facts)
 
 
@@ -181,8 +181,8 @@ def _look_for_new_address(facts: Facts) -> tuple[str, ...]:
 def _bring_up_commands(interfaces: Sequence[str]) -> Fixes:
     """Return the commands that set these interfaces up and give them their addresses again.
 
-    No others are touched: a restart of the network would remove what was added by hand, and perhaps
-    the route by which the operator is logged in.
+    Other interfaces are not touched. Restarting the network would remove manual changes, and
+    perhaps the route over which the operator is logged in.
     """
     commands = []
     for name in interfaces:

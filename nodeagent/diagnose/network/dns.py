@@ -1,6 +1,6 @@
 """Checks that names resolve on this machine, and that queries for Consul's domain reach Consul.
 
-It uses the fact `net.dns`. docs/service-discovery.md says which server is asked for which name.
+docs/service-discovery.md describes which server is queried for which name.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class ResolverFacts(TypedDict):
     is_dangling: bool
     servers: list[str]  # those in resolv.conf
     is_resolved: bool  # programs ask systemd-resolved
-    # The owner's servers, also those behind systemd-resolved: `answers`, or what came instead.
+    # For each of the owner's servers, even behind systemd-resolved: `answers`, or the error.
     answers: dict[str, str]
 
 
@@ -72,7 +72,7 @@ def _resolver_facts(context: Context) -> ResolverFacts:
 def _servers_to_query(servers: Iterable[str]) -> list[str]:
     """Return the owner's name servers to query, at most as many as the resolver uses.
 
-    One with a zone (`fe80::1%eth0`) is left out: it can only be reached through its interface.
+    A server with a zone (`fe80::1%eth0`) is skipped: it can only be reached through its interface.
     """
     not_owners = (ADDRESS, *STUB_SERVERS)
     owners_servers = [server for server in servers if server not in not_owners]
@@ -130,7 +130,7 @@ def _no_server_finding(dns: ResolverFacts) -> Finding:
 def _dead_servers_finding(facts: Facts, answers: Mapping[str, str]) -> Finding:
     """Return the finding for dead name servers; `answers` has each one's error, such as `timeout`.
 
-    That is a failure only where all are dead and the node needs names to find its cluster.
+    It is a failure only if all servers are dead and the node needs DNS to find its cluster.
     """
     dns = facts[RESOLVER]
     server, answer = next(iter(answers.items()))
@@ -154,7 +154,7 @@ def _dead_servers_finding(facts: Facts, answers: Mapping[str, str]) -> Finding:
     )
 
 
-# -- Resolves a name as a container does, with its network, its resolv.conf and its hosts file.
+# -- Lookups inside a container
 
 TIMEOUT_S = 4.0  # an attempt waits for 1 s
 # $1 is a container's directory, $2 its process, $3 the name, $4 the attempts, $5 the services.
@@ -170,8 +170,8 @@ def resolve_in_container(
 ) -> list[str]:
     """Return a name's IPv4 addresses; [] if the container's files cannot be used.
 
-    `services` are those of nsswitch.conf(5). Raises HostError, which for a name without an address
-    is CommandFailed with the exit status 2 of getent(1).
+    `services` are the sources as in nsswitch.conf(5). Raises HostError. For a name without an
+    address, the error is CommandFailed with getent(1)'s exit status 2.
     """
     directory = container_directory(context, container_id)
     script = ("sh", "-c", _SCRIPT, "sh", directory, str(pid), name, str(attempts), services)

@@ -1,7 +1,7 @@
 """Checks that this machine's firewall drops nothing that the cluster needs.
 
 No rule is interpreted here. The kernel gets a copy of the rules in a network namespace, and real
-packets are sent through it (machine/probes/firewall.py). A fix is tried on that copy, too, and is
+packets are sent through it (machine/probes/firewall.py). A fix is also tested on that copy, and is
 offered only if it lets those packets pass.
 """
 
@@ -29,13 +29,13 @@ from nodeagent.shared.findings import Check, Facts, Finding, note
 from nodeagent.shared.fixes import safe
 from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSettings
 
-# The directions in which packets are tried: from other nodes, to them, and containers' DNS queries.
+# The directions in which packets are sent: from other nodes, to them, and containers' DNS queries.
 INBOUND, OUTBOUND, DNS = "from", "to", "dns"
 TUNNEL = "in WireGuard's tunnel from"  # like INBOUND, on the tunnel's interface
 BRIDGE = "docker0"
 _DROPS = re.compile(r"(?i)\b(drop|reject)\b")
 _ONLY_FOR_FORWARDING = re.compile(r"(?m)^(?::|-A )(?:FORWARD|DOCKER).*$")
-# It drops nothing. That a published port takes one of the cluster's is another check's finding.
+# The nat table drops nothing. Another check reports a published port that hides a cluster port.
 _NAT_TABLE = re.compile(r"(?ms)^\*nat$.*?^COMMIT$")
 
 
@@ -46,9 +46,9 @@ class Dropped(TypedDict):
     ports: list[str]  # such as `tcp 8301`
     peer: str  # the address at the other end of the first of them
     is_peer_known: bool  # if not, it is a neighbouring address that stands in for a node
-    rules: list[str]  # of iptables, whose counters show a drop
-    tables: list[str]  # of nftables, that can drop
-    fix: list[str]  # after which they pass on the copy
+    rules: list[str]  # the iptables rules whose counters show a drop
+    tables: list[str]  # the nftables tables that can drop packets
+    fix: list[str]  # the commands after which the packets pass on the copy
 
 
 class FirewallFacts(TypedDict, total=False):
@@ -57,13 +57,13 @@ class FirewallFacts(TypedDict, total=False):
 
 
 def _check_firewall(facts: Facts) -> Iterator[Finding]:
-    tried = facts.if_collected(DROPPED, FirewallFacts())
-    if "error" in tried:
+    probed = facts.if_collected(DROPPED, FirewallFacts())
+    if "error" in probed:
         yield note(
             cause="not checked: the firewall's rules cannot be copied",
-            evidence=(tried["error"],),
+            evidence=(probed["error"],),
         )
-    for dropped in tried.get("dropped", ()):
+    for dropped in probed.get("dropped", ()):
         direction, ports = dropped["direction"], dropped["ports"]
         cause = f"the firewall here drops {', '.join(ports)} {direction} {dropped['peer']}"
         if direction == DNS:
@@ -86,7 +86,7 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
         yield finding if dropped["is_peer_known"] else replace(finding, severity="info", fix=())
 
 
-# -- Sends the cluster's packets through a copy of the firewall.
+# -- Probing the firewall
 
 Packets = Mapping[str, Sequence[Packet]]  # by the direction
 
@@ -120,7 +120,7 @@ def _find_dropped(context: Context, setup: NetworkSetup, packets: Packets) -> li
     result = context.probes.probe_packets(
         setup,
         [packet for direction in packets.values() for packet in direction],
-        [[line for fix in each.values() for line in fix.tried] for each in firewalls],
+        [[line for fix in each.values() for line in fix.tested] for each in firewalls],
     )
     found: list[Dropped] = []
     tables = rules.nft_tables(rule_sets.get(rules.NFT_LOADER, ""))
@@ -154,7 +154,7 @@ DROPPED = FactSource("net.dropped", _probe_firewall, is_slow=True)
 
 
 def _can_drop(text: str) -> bool:
-    """Whether these rules are worth a try. Those of the Engine are about forwarded packets."""
+    """Whether these rules can drop the node's own packets. The Engine's only filter forwarding."""
     return _DROPS.search(_ONLY_FOR_FORWARDING.sub("", text)) is not None
 
 
@@ -183,7 +183,7 @@ def _packets(context: Context, address: str, peers: Sequence[str]) -> Packets:
     for bridge in context.addresses:
         network = IPv4Interface(bridge.address).network
         if uses_our_dns and bridge.name == BRIDGE and network.prefixlen <= 30:
-            container = str(network[-2])  # the last address that one can have
+            container = str(network[-2])  # the last address that a container can have
             packets[DNS] = [Packet("udp", dns.PORT, container, dns.ADDRESS, BRIDGE)]
     return packets
 
@@ -201,12 +201,14 @@ def _network_setup(context: Context, address: str) -> NetworkSetup:
     )
 
 
-# -- The commands that admit the packets of a direction, in each firewall that the machine has.
+# -- Commands that admit packets
 
 
 class _Fix(NamedTuple):
+    """The commands that admit the packets of one direction in one firewall."""
+
     shown: Sequence[str]
-    tried: Sequence[str]  # on the copy, where neither ufw nor firewalld runs: what they would add
+    tested: Sequence[str]  # on the copy, where neither ufw nor firewalld runs: the rules they add
 
 
 Fixes = dict[str, _Fix]  # by the direction
@@ -262,16 +264,16 @@ def _in_iptables(
 
 def _in_ufw(program: str, direction: str, peers: Sequence[str]) -> _Fix:
     if direction == DNS:
-        tried = f"{program} -I ufw-user-input -d {dns.ADDRESS} -j ACCEPT"
-        return _Fix([f"ufw prepend allow to {dns.ADDRESS} port {dns.PORT}"], [tried])
+        tested = f"{program} -I ufw-user-input -d {dns.ADDRESS} -j ACCEPT"
+        return _Fix([f"ufw prepend allow to {dns.ADDRESS} port {dns.PORT}"], [tested])
     words, selector = ("from", "input -s") if direction == INBOUND else ("out to", "output -d")
     shown = [f"ufw prepend allow {words} {peer}" for peer in peers]
-    tried = f"{program} -I ufw-user-{selector} {','.join(peers)} -j ACCEPT"
-    return _Fix(shown, [tried] if peers else [])
+    tested = f"{program} -I ufw-user-{selector} {','.join(peers)} -j ACCEPT"
+    return _Fix(shown, [tested] if peers else [])
 
 
 def _in_firewalld(direction: str, peers: Sequence[str]) -> _Fix:
-    """Its zones decide only on what comes in. A reload would flush the rules of others."""
+    """firewalld's zones filter only inbound packets. A reload would flush others' rules."""
     if direction == DNS:
         rule = f"rule family=ipv4 destination address={dns.ADDRESS} service name=dns accept"
         options, match = f"--add-rich-rule='{rule}'", f"daddr {dns.ADDRESS}"
@@ -280,14 +282,14 @@ def _in_firewalld(direction: str, peers: Sequence[str]) -> _Fix:
         match = f"saddr {{ {', '.join(peers)} }}"
     else:
         return _Fix([], [])
-    tried = f"nft 'insert rule inet firewalld filter_INPUT_POLICIES ip {match} accept'"
-    return _Fix([f"firewall-cmd {options}", f"firewall-cmd --permanent {options}"], [tried])
+    tested = f"nft 'insert rule inet firewalld filter_INPUT_POLICIES ip {match} accept'"
+    return _Fix([f"firewall-cmd {options}", f"firewall-cmd --permanent {options}"], [tested])
 
 
 def _in_nft(
     table: str, text: str, direction: str, packets: Sequence[Packet], peers: Sequence[str]
 ) -> _Fix:
-    """Each chain with the hook has to accept a packet, whatever the others do."""
+    """Every chain on the hook must accept a packet, so the rule is inserted into each."""
     hook = "output" if direction == OUTBOUND else "input"
     chains = re.findall(rf"chain ([\w-]+) {{\s+(?:comment .*\s+)?type filter hook {hook} ", text)
     field = "saddr" if direction == INBOUND else "daddr"

@@ -41,7 +41,7 @@ BROKEN_WITHOUT_PORT = {
 
 
 class Peers(TypedDict):
-    """What the other machines of the cluster answer: servers that the spec names, and members."""
+    """How the other machines answer: the servers in the spec's `join`, and Consul's members."""
 
     servers: list[str]
     asked: dict[str, ResultsByPort]  # on Consul's and Swarm's ports, by address
@@ -91,7 +91,7 @@ def _probe_peers(context: Context) -> Peers:
 
 
 def known_peers(context: Context) -> list[str]:
-    """Return the other nodes' addresses, without a probe. One that failed may only be cut off."""
+    """Return the other nodes' addresses, without a probe. A failed node may only be cut off."""
     own_address, _ = read_own_address(context)
     alive_members, failed_members = context.cached(_member_addresses)
     join = context.spec.join if context.spec else ()
@@ -116,7 +116,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
 
 
 def _members_in_serf_snapshot(context: Context) -> list[str]:
-    """Return those that were alive, by serf's lines `alive: NAME IP:PORT`, `not-alive: NAME`."""
+    """Return the alive members, from serf's lines `alive: NAME IP:PORT` and `not-alive: NAME`."""
     addresses: dict[str, str] = {}
     for line in context.read_text(SERF_SNAPSHOT).splitlines():
         event, _, member = line.partition(": ")
@@ -198,8 +198,8 @@ def _silent_machines(facts: Facts) -> list[str]:
 def _cut_off_finding(facts: Facts) -> Finding | None:
     """Return a finding if no machine answers at all, so that this node is cut off.
 
-    That is certain on a worker. A server may be the only one that is still on, so there it is a
-    warning. If there is only one other machine, the fault is then taken to be there.
+    That is certain on a worker. A server may be the only machine that is still on, so there it is
+    a warning. If a server has only one other machine to ask, the fault is assumed to be there.
     """
     peers = facts[PEERS]
     asked = peers["asked"]
@@ -289,7 +289,7 @@ def _connection_evidence(
 
 
 def peer_addresses(facts: Facts) -> list[str]:
-    """Return the other machines' addresses. One that failed in Consul may only be cut off."""
+    """Return the other machines' addresses. A member that failed in Consul may only be cut off."""
     peers = facts[PEERS]
     return [*peers["asked"], *peers.get("failed", ())]
 

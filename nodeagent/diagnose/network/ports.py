@@ -1,4 +1,4 @@
-"""Checks that no other program has a port that the node needs, and that no API is open to all."""
+"""Checks that no other program holds a port that the node needs, and that no API is public."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PORTS = (
 )
 
 Programs = tuple[str, ...]  # prefixes of process names
-# Which programs of ours need a port. The kernel cuts names off after 15 characters
+# The programs of ours that need each port. The kernel truncates process names to 15 characters
 # (proc_pid_comm(5)).
 PROGRAMS_BY_PORT: dict[int, Programs] = {
     53: ("consul", "systemd-resolve"),
@@ -134,19 +134,19 @@ def _is_our_listener(listener: PortListener, programs: Programs) -> bool:
 def _free_port_command(listener: PortListener, programs: Programs) -> Fix:
     """Return the command that frees a port for `programs`.
 
-    Most daemons retry their port by themselves. An Engine that cannot listen for its Swarm keeps
-    running without it, so it is restarted once the port is free.
+    Most daemons retry their port automatically. An Engine that cannot listen for its Swarm keeps
+    running without the port, so it is restarted once the port is free.
     """
     if listener["program"] == "docker-proxy":
         published = shlex.quote(f"publish={listener['port']}/{listener['protocol'][:3]}")
         stop = f"docker ps -q --filter {published} | xargs -r docker stop"
         return stops(stop, comment="if nobody needs it")
-    # By the time this is typed, the number may be another program's.
+    # By the time this is typed, the pid may belong to another program.
     program = shlex.quote(listener["program"])
     pid = listener["pid"]
     stop = f"grep -qxF {program} /proc/{pid}/comm && kill {pid}"
     if listener["unit"]:
-        # One that is transient or generated cannot be disabled, and is stopped all the same.
+        # A transient or generated unit cannot be disabled, but is stopped anyway.
         unit = shlex.quote(listener["unit"])
         stop = f"systemctl disable {unit}; systemctl stop {unit}"
     fix = stops(stop, comment=f"if nobody needs {program}")
@@ -157,7 +157,7 @@ def _free_port_command(listener: PortListener, programs: Programs) -> Fix:
 
 
 def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
-    """Find a public port that gives the cluster away: Consul's HTTP, or an Engine without TLS."""
+    """Find a public port that exposes the cluster: Consul's HTTP, or an Engine without TLS."""
     public_addresses = [
         each for each in interface_addresses(facts[INTERFACES]) if IPv4Address(each).is_global
     ]

@@ -26,7 +26,7 @@ from nodeagent.machine.linux.proc_net import ROUTE_TABLE, parse_routes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.spec.daemon_json import DRIVER_MTU
 
-# -- Checks that the packets of overlay networks fit into the MTU of the cluster's interface.
+# -- MTU
 
 VXLAN_OVERHEAD_BYTES = 50  # what VXLAN adds to each packet of an overlay network
 DEFAULT_UNDERLAY_MTU = 1500  # that the Engine assumes without DRIVER_MTU
@@ -55,7 +55,7 @@ def _assumed_underlay_mtu(facts: Facts) -> int:
     try:
         driver_options = engine_config["default-network-opts"]["overlay"]
         return int(driver_options[DRIVER_MTU])
-    except (KeyError, TypeError, ValueError):  # absent, or no number
+    except (KeyError, TypeError, ValueError):  # absent, or not a number
         return DEFAULT_UNDERLAY_MTU
 
 
@@ -64,7 +64,7 @@ def overlay_mtu_advice(underlay_mtu: int) -> str:
     return f"an overlay network fits if it is created with --opt={DRIVER_MTU}={underlay_mtu}"
 
 
-# -- Checks that routes lead to the other machines, and that no subnet of Docker's overlaps them.
+# -- Routes and overlapping subnets
 
 USE_OTHER_SUBNET = "that network has to be created again, with a --subnet that nothing else uses"
 ELSEWHERE = "198.51.100.1"  # reserved for documentation, so only a default route leads there
@@ -176,7 +176,7 @@ def _check_routes(facts: Facts) -> Iterator[Finding]:
 
 
 def _no_route_finding(facts: Facts, peer: str, problem: str, evidence: str) -> Finding:
-    """Return the failure for an unroutable machine. A server takes the whole cluster with it."""
+    """Return the failure for an unroutable machine. If it is a server, the cluster is cut off."""
     explains: tuple[str, ...] = ("host.net.peers",)
     if peer in facts[PEERS]["servers"]:
         explains += BROKEN_WITHOUT_CLUSTER
@@ -252,7 +252,7 @@ def _docker_networks(facts: Facts) -> list[DockerNetwork]:
 
 
 def _is_any_in(addresses: Sequence[str], subnet: str) -> bool:
-    """Whether one of these IPv4 addresses is in a subnet; "" stands for one that is not known."""
+    """Whether one of these IPv4 addresses is in a subnet; "" stands for an unknown address."""
     network = parse_network(subnet)
     known_addresses = filter(None, addresses)
     return any(IPv4Address(address) in network for address in known_addresses)

@@ -1,4 +1,8 @@
-"""Reads the firewall's rules for all sources of facts, so that each program is run only once."""
+"""The firewall's rules: lists them once for all sources, and probes containers' routes on a copy.
+
+The routes between other machines and this node's containers are probed in a network namespace.
+machine/probes/firewall.py explains why they cannot be probed on the machine itself.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ _IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|do
 _INCOMPATIBLE = re.compile(r"(?m)^# Table `(\w+)' .*incompatible")
 
 NFT_LOADER = "nft -f -"
-MAX_LINES = 500  # of a rule set in a bundle: some have thousands of addresses to shut out
+MAX_LINES = 500  # of a rule set in a bundle: some have thousands of addresses to block
 _LEFT_OUT = ("#", "-A FORWARD", "-A DOCKER")
 
 
@@ -87,7 +91,7 @@ def _firewall(context: Context) -> Firewall:
 
 
 def rules_by_loader(context: Context) -> dict[str, str]:
-    """Return all rules for IPv4, by the command that loads them, as far as they can be listed."""
+    """Return all IPv4 rules that can be listed, by the command that loads them."""
     rules = {}
     with contextlib.suppress(HostError):
         for program in ipv4_programs(context):
@@ -100,7 +104,7 @@ def rules_by_loader(context: Context) -> dict[str, str]:
             chains = [line[1:].split()[0] for line in listed if line.startswith(":")]
             texts.append(_without_chains(tables.get(f"ip {name}", ""), chains))
         third_party = "\n".join(texts)
-        if third_party:  # a table with an owner would end with the program that loads it
+        if third_party:  # a table with an owner would be deleted when the loader exits
             rules[NFT_LOADER] = re.sub(r"(?m)^\s*flags owner.*$", "", third_party)
     return rules
 
@@ -122,7 +126,7 @@ def listing_error(context: Context) -> str:
 
 
 def nft_tables(ruleset: str) -> dict[str, str]:
-    """Return the text of each table in what `nft list` prints, by `FAMILY NAME`."""
+    """Return the text of each table in the output of `nft list`, by `FAMILY NAME`."""
     tables = re.finditer(r"(?ms)^table (\S+ \S+) \{.*?^\}", ruleset)
     return {table[1]: table[0] for table in tables}
 
@@ -130,9 +134,7 @@ def nft_tables(ruleset: str) -> dict[str, str]:
 FIREWALL = FactSource("net.firewall", _firewall)
 
 
-# -- Probes the routes between other machines and this node's containers, in a network namespace.
-#
-# machine/probes/firewall.py explains why they cannot be probed on the machine itself.
+# -- Routes of containers
 
 MAX_ROUTES = 20  # each blocked route costs a full timeout
 # The Engine's DNAT rule: the published address and port, then the container's address and port.

@@ -1,4 +1,4 @@
-"""The checks of the data on this node: what keeps it from being drained, and its backups."""
+"""The checks of services' data: local volumes that block a drain, their locations, and backups."""
 
 from __future__ import annotations
 
@@ -41,13 +41,15 @@ from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
 from nodeagent.shared.service_state import SwarmListing
 from nodeagent.shared.volume_locations import DataProblem, Locations, find_problems
 
-# -- Checks for what keeps a node from being drained, restarted or updated.
+# -- Local data
 
 _AWAITED = {"quorum-at-risk": "another server answers", "local-data": "a service is pinned"}
+_IF_CONCURRENT = f"if its program allows that, give the service the label {CONCURRENT_LABEL}=true"
+KV_TIMEOUT_S = 1.5
 
 
 def _local_data(context: Context) -> list[JsonObject]:
-    """Return each `LocalData` as JSON: on a server those of all nodes, on a worker its own."""
+    """Return each `LocalData` as JSON: of all nodes on a server, and only its own on a worker."""
     spec = context.spec
     if spec is None:
         return []
@@ -90,7 +92,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
 
 
 def read_shared_storage(context: Context, nodes: Iterable[SwarmNode]) -> SharedStorage:
-    """Return what these nodes have published of theirs."""
+    """Return the shared storage that these nodes have published in Consul."""
     if context.spec is None:
         return NOTHING_SHARED
     keys = KvKeys(context.spec.key_prefix)
@@ -112,7 +114,6 @@ def _data_risks(context: Context) -> list[JsonObject]:
 
 
 DATA_RISKS = FactSource("swarm.risks", _data_risks)
-_IF_CONCURRENT = f"if its program allows that, give the service the label {CONCURRENT_LABEL}=true"
 
 
 def _check_data_risks(facts: Facts) -> Iterator[Finding]:
@@ -122,7 +123,7 @@ def _check_data_risks(facts: Facts) -> Iterator[Finding]:
         evidence = ["keep it to one replica, or set `max_replicas_per_node: 1`", _IF_CONCURRENT]
         if risk.kind == "start-first":
             update = update_command(risk.service, "--update-order", "stop-first")
-            fix = (replace(update, risk="safe"),)  # that setting is no part of the tasks' spec
+            fix = (replace(update, risk="safe"),)  # that setting is not part of the tasks' spec
             evidence[0] = "take `order: start-first` out of its stack file, too"
         elif risk.kind == "ambiguous-name":
             evidence = ["either can answer: write the full name of the one that is meant"]
@@ -155,7 +156,6 @@ def _data_problems(context: Context) -> list[JsonObject]:
     return list(map(json_records.to_json, problems))
 
 
-KV_TIMEOUT_S = 1.5
 DATA_PROBLEMS = FactSource("swarm.locations", _data_problems)
 
 
@@ -192,7 +192,7 @@ def _check_postponed(facts: Facts) -> Iterator[Finding]:
             )
 
 
-# -- Checks that the cluster could be restored if it were lost now.
+# -- Cluster backups
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
@@ -225,7 +225,7 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     yield warning(cause=cause, fix=(safe("nodeagent backup --now"),), is_persistent=True)
 
 
-# -- Checks that this node's volumes have recent and consistent backups.
+# -- Volume backups
 
 _CAUSES = {
     "unreachable": "restic cannot open the repository for this node's volumes",

@@ -1,4 +1,4 @@
-"""The checks of this node's membership in its native Swarm: its certificate, address and role."""
+"""Checks this node's membership in its native Swarm: certificate, address, role and managers."""
 
 from __future__ import annotations
 
@@ -32,20 +32,17 @@ from nodeagent.shared.findings import Check, Facts, Finding, failure, post_start
 from nodeagent.shared.fixes import loses_data, restarts, safe
 from nodeagent.shared.records.swarm_records import SwarmKeys
 
-# -- Checks that this node's certificate in a native Swarm is valid.
-#
-# The certificate and the Engine's other files can be read while the Engine is down. Its subject has
-# the Swarm's id as O, the role as OU and the node's id as CN.
+# -- Membership files
 
 
 class MembershipFiles(TypedDict, total=False):
-    """What the Engine keeps on disk of its membership in a native Swarm."""
+    """The Engine's files for its Swarm membership, which can be read even while it is down."""
 
     is_member: bool  # if not, there is no other key
     place: str  # the directory
     address: str  # the advertised address, without a port
     problem: str  # what is damaged
-    certificate: list[JsonObject]  # the node's or none, as Probes.certificates has it
+    certificate: list[JsonObject]  # the node's, as in Probes.certificates; or empty
 
 
 def _swarm_files(context: Context) -> MembershipFiles:
@@ -98,7 +95,10 @@ def _certificate_file(facts: Facts) -> str:
 
 
 def _certificate_subject(facts: Facts) -> dict[str, str]:
-    """Return the parts of the subject of the node's certificate; {} without one."""
+    """Return the parts of the node certificate's subject; {} without a certificate.
+
+    O is the Swarm's id, OU the node's role, and CN the node's id.
+    """
     certificates = facts[SWARM_FILES].get("certificate")
     if not certificates:
         return {}
@@ -109,13 +109,10 @@ def _certificate_subject(facts: Facts) -> dict[str, str]:
     return subject
 
 
-# -- from the Engine's files
-
-
 def _check_files(facts: Facts) -> Iterator[Finding]:
     """Find a damaged Swarm state on disk, and an expired certificate.
 
-    One that is not valid yet is found by host.clock.skew.
+    A certificate that is not valid yet is found by host.clock.skew.
     """
     files = facts[SWARM_FILES]
     now = facts[CLOCK]["now"]
@@ -136,8 +133,8 @@ def _check_files(facts: Facts) -> Iterator[Finding]:
 def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
     """Return the failure for an expired node certificate, with a fix that suits the node's role.
 
-    Its agent replaces it, unless that is paused or Consul has no leader. A manager must not leave:
-    the last one takes all services with it.
+    The agent replaces the certificate, unless it is paused or Consul has no leader. A manager must
+    not leave the Swarm: all services are lost with the last manager.
     """
     is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
     leave = loses_data("docker swarm leave --force", comment="if `date` is right")
@@ -150,7 +147,7 @@ def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
     )
 
 
-# -- The checks of this node's membership in its native Swarm: its certificate, address and role.
+# -- Address, Swarm id and role
 
 MAX_MANAGERS = 5  # that are probed
 CONNECT_TIMEOUT_S = 0.25
@@ -158,7 +155,7 @@ SWARM_ROLES = {"server": "manager", "worker": "worker"}  # by the role in the sp
 
 
 class SwarmView(TypedDict):
-    """The Engine's own view, which it has at once, whatever state the Swarm is in."""
+    """The Engine's own view of the Swarm, which it reports immediately in any state."""
 
     state: str
     error: str
@@ -168,11 +165,11 @@ class SwarmView(TypedDict):
 
 
 class SwarmRecordFacts(TypedDict, total=False):
-    """What Consul has of the cluster's Swarm; empty without a leader."""
+    """Consul's record of the cluster's Swarm; empty without a leader."""
 
     swarm_id: str
     registered: str  # a classic Swarm's Engines, each ip:port, with spaces between
-    primary: str  # its manager that has the lock
+    primary: str  # the manager that holds the leader lock
 
 
 def read_swarm_view(context: Context) -> SwarmView:
@@ -301,11 +298,11 @@ def _check_role(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- from the Engine and the managers
+# -- Swarm state and managers
 
 
 def _check_state(facts: Facts) -> Iterator[Finding]:
-    """Report the Swarm state that the Engine shows, which it can without Consul or a leader."""
+    """Report the Swarm state that the Engine shows, which needs neither Consul or a leader."""
     if not _is_native(facts):
         return
     engine = facts[SWARM_ENGINE]
@@ -351,7 +348,7 @@ def _not_active_finding(facts: Facts, state: str, error: str, evidence: tuple[st
 
 
 def _is_recovery_advised(facts: Facts) -> bool:
-    """Whether the agent advises it: it knows when the missing managers are not just restarting."""
+    """Whether the agent advises a recovery. It can tell lost managers from restarting ones."""
     return "nodeagent recover" in facts[STATUS].get("sentence", "")
 
 

@@ -1,4 +1,4 @@
-"""The checks of the Swarm's nodes: that they are ready, reached by WireGuard, and in zones."""
+"""Checks that the Swarm's nodes are ready, reachable over WireGuard, and spread across zones."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from nodeagent.shared.fixes import LAPTOP, Fix, loses_data, safe
 from nodeagent.shared.records.drain_records import LEAVE, MANUAL, Cordon
 from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSettings
 
-# -- Checks, on a manager, that all nodes of the Swarm are ready.
+# -- Node readiness
 
 MAX_NAMES = 4  # of nodes that one finding lists
 
@@ -119,7 +119,7 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
 
 
 def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:
-    """Yield a command for each node that is not even a failed member, as after a restore."""
+    """Yield a removal command for each node that Consul does not list, as after a restore."""
     members = {member["name"] for member in facts.known_object(CONSUL_AGENT).get("members") or ()}
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
     for node in nodes:
@@ -128,7 +128,7 @@ def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:
             yield loses_data(command, place=LAPTOP, comment="if it is gone for good")
 
 
-# -- Checks that this node has a WireGuard session with each live node, and takes their packets.
+# -- WireGuard sessions
 
 FIRST_HANDSHAKE_S = 20  # after the peers have changed; WireGuard tries every 5 s
 
@@ -161,7 +161,7 @@ def _read_handshakes(context: Context) -> Handshakes:
 
 
 def _dropped_senders(context: Context) -> list[str]:
-    """Return none if the sets cannot be read: the step `ports` says why."""
+    """Return the senders whose packets are dropped; [] on an error, which `ports` reports."""
 
     def senders(name: str) -> frozenset[str]:
         return wireguard.addresses_in(context.output(*wireguard.list_set_command(name)))
@@ -213,7 +213,7 @@ def _dropped_finding(facts: Facts, handshakes: Handshakes) -> Finding:
     )
 
 
-# -- Checks that the servers keep their quorum if one zone is lost.
+# -- Zones
 
 
 def _check_zones(facts: Facts) -> Iterator[Finding]:

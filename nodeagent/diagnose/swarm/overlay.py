@@ -6,6 +6,8 @@ it from a local namespace in the same network. It creates no container and no ne
 
 Only real traffic reveals a firewall that drops VXLAN (UDP 4789), or a network whose MTU is too
 small for VXLAN's packets: in both cases all nodes stay ready.
+
+The check swarm.names is also here. It finds tasks that are missing from an overlay network's DNS.
 """
 
 from __future__ import annotations
@@ -210,9 +212,6 @@ def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bo
 OVERLAY = FactSource("swarm.overlay", _probe_overlays, is_slow=True)
 
 
-# -- overlay networks
-
-
 def _check_overlay(facts: Facts) -> Iterator[Finding]:
     """Find blocked overlay traffic (ports 7946 and 4789), with which all nodes still look ready."""
     blocked = _nodes_without_gossip(facts[PEERS])
@@ -278,7 +277,7 @@ def _nodes_without_gossip(peers: Peers) -> dict[str, str]:
 def _overlay_failure(facts: Facts, evidence: dict[str, str], effect: str, advice: str) -> Finding:
     """Return the failure for containers that are cut off from those on other nodes.
 
-    `evidence` has a line for each one's address. `effect` completes "containers here and on NODES".
+    `evidence` has a line for each node, by address. `effect` follows "containers here and on X".
     """
     members = facts.known_object(CONSUL_AGENT).get("members") or ()
     titles = {each["address"]: f"{each['name']} ({each['address']})" for each in members}
@@ -290,10 +289,7 @@ def _overlay_failure(facts: Facts, evidence: dict[str, str], effect: str, advice
     )
 
 
-# -- Finds running tasks whose names this node's Engine no longer knows.
-#
-# Engines 29.0 to 29.7 may reject the names from a node that has failed and come back
-# (https://github.com/moby/moby/issues/53141). Only a manager knows which tasks there should be.
+# -- Forgotten task names
 
 KNOWN_AFTER_S = 60.0  # a new task's name takes time to spread; Engines sync every 30 s
 _DESIRED_RUNNING = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
@@ -352,7 +348,11 @@ UNKNOWN_TASKS = FactSource("swarm.names", _unknown_tasks, is_slow=True)
 
 
 def _check_service_names(facts: Facts) -> Iterator[Finding]:
-    """Find running tasks that are missing from the Engine's DNS records."""
+    """Find running tasks that are missing from the Engine's DNS records.
+
+    Engines 29.0 to 29.7 may reject the names from a node that has failed and come back
+    (https://github.com/moby/moby/issues/53141). Only a manager knows which tasks should exist.
+    """
     tasks = facts.if_collected(UNKNOWN_TASKS, [])
     if not tasks:
         return

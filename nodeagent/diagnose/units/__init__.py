@@ -1,1 +1,1 @@
-"""The checks `unit.*` of systemd's units, and `ci.*` of cloud-init."""
+"""The checks `unit.*`: that the systemd units which a node needs are running, and why not."""

@@ -20,16 +20,13 @@ from nodeagent.diagnose.collect import (
 )
 from nodeagent.machine.systemd import parse_show
 
-# -- Reads what systemd knows of a unit that is down or restarting, and of the units that hold it
-# up.
-#
-# On a healthy node nothing is read. The keys are part of the format of bundles: rename none.
+# -- Units that do not start
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing
 MAX_UNITS = 40  # where the search along dependencies ends
 LOG_LINES = 400  # Consul follows an error in its flags with more than 200 lines of help
 MAX_TEXT_LENGTH = 60  # characters: enough to recognise a line
-# No check says why these do not run, and a healthy node can do without them.
+# No check explains why these do not run, and a healthy node does not need them.
 UNEXPLAINED_UNITS = (paths.SHUTDOWN_DRAIN_UNIT, "systemd-timesyncd.service", "chrony.service")
 REQUIREMENTS = ("Requires", "Requisite", "BindsTo")
 CONFLICTS = ("Conflicts", "ConflictedBy")
@@ -71,6 +68,8 @@ class ControlCommand(TypedDict):
 
 
 class UnitDetails(TypedDict, total=False):
+    """What is read of a unit that is down or restarting, and of the units that block it."""
+
     properties: UnitProperties  # PROPERTIES, without CONTROL_COMMANDS
     commands: list[ControlCommand]
     settings: list[Setting]  # in the order in which systemd reads them
@@ -89,7 +88,7 @@ def listed(properties: Mapping[str, str], *names: str) -> list[str]:
 
 
 def has_unmet(properties: Mapping[str, str], kind: str) -> bool:
-    """Whether a `Condition` or an `Assert` has failed. Before any start the result is `no`, too."""
+    """Whether a `Condition` or an `Assert` has failed. The result is also `no` before any start."""
     was_tested = properties.get(f"{kind}TimestampMonotonic", "0") != "0"
     return was_tested and properties.get(f"{kind}Result") == "no"
 
@@ -196,8 +195,8 @@ def _state_of(command: str) -> str:
     return "running" if re.search(r"; pid=[1-9]\d* ; code=\(null\)", command) else ""
 
 
-def _output_whatever_status(context: Context, *command: str) -> str:
-    """Return what a command prints whose exit status is about a unit; "" if it cannot be run."""
+def _output_ignoring_status(context: Context, *command: str) -> str:
+    """Return a command's output, whatever its exit status; "" if it cannot be run."""
     try:
         return context.probes.run(*command)
     except CommandFailed as error:
@@ -216,17 +215,17 @@ def _read_files_and_log(context: Context, unit: str, properties: UnitProperties)
     is_refused = properties.get("LoadState") in ("bad-setting", "error")
     if is_refused and not any(LOAD_ERROR.search(line) for line in log):
         verify = ("systemd-analyze", "verify", "--man=no", "--", unit)
-        log += _output_whatever_status(context, *verify).splitlines()
+        log += _output_ignoring_status(context, *verify).splitlines()
     details["log"] = log
     if has_unmet(properties, "Condition") or has_unmet(properties, "Assert"):
-        # `systemctl show` cannot print them. The words are of src/systemctl/systemctl-show.c.
-        status = _output_whatever_status(context, "systemctl", "status", "-ln0", "--", unit)
+        # `systemctl show` cannot print them. The text is from src/systemctl/systemctl-show.c.
+        status = _output_ignoring_status(context, "systemctl", "status", "-ln0", "--", unit)
         details["unmet"] = re.findall(r"((?:Condition|Assert)\w+=.*) was not met", status)
     return details
 
 
 def _units_to_explain(context: Context) -> list[str]:
-    """Return the units that this node needs, and that are down, restarting or wrongly written."""
+    """Return the units that this node needs, and that are down, restarting or misconfigured."""
     spec = context.spec
     is_in_engine = spec is not None and spec.consul.runtime == "container"
     consul_unit = paths.SYSTEM_ENGINE_UNIT if is_in_engine else paths.CONSUL_UNIT
@@ -271,7 +270,10 @@ def _pending_jobs(context: Context) -> list[str]:
 
 
 def _unit_details(context: Context) -> dict[str, UnitDetails]:
-    """Return the details of each unit to explain, and of those that it depends on, by name."""
+    """Return the details of each unit to explain, and of the units that it depends on, by name.
+
+    On a healthy node nothing is read.
+    """
     first_units = _units_to_explain(context)
     details: dict[str, UnitDetails] = {}
     to_read = []
@@ -306,9 +308,9 @@ def _unit_details(context: Context) -> dict[str, UnitDetails]:
 UNIT_DETAILS = FactSource("units.details", _unit_details)
 
 
-# -- Reads the journal of units that are down, the states of units' processes, and pending jobs.
+# -- Journals, processes and jobs
 
-# Units whose last lines say why they do not run. Of a unit that runs, nothing is read.
+# The units whose last log lines are read, but only while they are not running.
 LOGGED_UNITS = (
     paths.AGENT_UNIT,
     paths.DNS_UNIT,
@@ -371,7 +373,7 @@ def _last_run_log(context: Context, unit: str, properties: UnitProperties) -> li
 
 
 def _process_states(context: Context) -> dict[str, str]:
-    """Return the state of each unit's main process: systemd calls a stopped one active."""
+    """Return the state of each unit's main process. systemd shows a stopped process as active."""
     states = {}
     for unit, properties in context.units.items():
         pid = int(properties.get("MainPID") or 0)

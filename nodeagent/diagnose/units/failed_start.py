@@ -1,7 +1,7 @@
 """Finds why systemd does not start a unit: follows its dependencies, and quotes its last run.
 
 A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
-persistent if starting the unit is of no use until its owner has acted. The kinds of dependencies
+persistent if starting the unit is pointless until its owner has acted. The kinds of dependencies
 are those of systemd.unit(5): requirements, ordering, and conflicts.
 """
 
@@ -39,8 +39,24 @@ from nodeagent.shared.fixes import safe, stops
 _CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
 
 
+@frozen_dataclass(kw_only=True)
+class InspectedUnit:
+    """All that is known about a unit. Facts from older releases have only properties and a log."""
+
+    name: str
+    properties: UnitProperties
+    settings: Sequence[Setting] = ()
+    commands: Sequence[ControlCommand] = ()
+    log: Sequence[str] = ()
+    unmet: Sequence[str] = ()
+
+    def get(self, name: str) -> str:
+        """Return a property; "" if it is not known."""
+        return self.properties.get(name, "")
+
+
 def find_unit(facts: Facts, name: str) -> InspectedUnit:
-    """Return all that the facts have of a unit."""
+    """Return everything that the facts contain about a unit."""
     details = (facts.known(UNIT_DETAILS) or {}).get(name, {})
     last_log = (facts.known(UNIT_LOGS) or {}).get(name, [])
     return InspectedUnit(
@@ -57,7 +73,8 @@ def find_unit(facts: Facts, name: str) -> InspectedUnit:
 def start_reason(facts: Facts, unit: InspectedUnit, path: Sequence[str] = ()) -> Finding | None:
     """Return why a unit does not start, in the order in which systemd finds out.
 
-    Returns None if neither systemd nor the unit's files know. `path` has the units that led here.
+    Returns None if neither systemd nor the unit's files show a reason. `path` lists the units whose
+    requirements led to this unit.
     """
     if unit.get("LoadState") in ("bad-setting", "error"):
         return _load_reason(unit)
@@ -105,7 +122,7 @@ def _requirement_reason(facts: Facts, unit: InspectedUnit, path: Sequence[str]) 
             if reason is None:
                 continue
             setting = _setting_about(unit, other, kind, "RequiresMountsFor")
-            place = ""  # of a unit that is loaded, its own reason needs the room
+            place = ""  # omitted for a loaded unit, to leave room for its own reason
             if setting and is_owners(setting) and other.get("LoadState") != "loaded":
                 place = f" ({_location(setting)})"
             line = _dependency_evidence(unit, other, kind, "RequiresMountsFor")
@@ -133,7 +150,7 @@ def _required_unit_reason(
         )
     is_ordered = other.name in listed(unit.properties, "After")
     if load == "loaded" and kind == "Requires" and not is_ordered:
-        return None  # the two start side by side, and the other one's failure stops nothing
+        return None  # the two start side by side, and the other unit's failure stops nothing
     if other.name.endswith(".device"):
         return Finding(
             cause="is a device that is not there", look=("lsblk --fs",), is_persistent=True
@@ -181,7 +198,7 @@ def _is_after_any(unit: InspectedUnit, others: Sequence[InspectedUnit]) -> bool:
 
 
 def _conflict_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
-    """Return the running unit whose start has stopped this one."""
+    """Return the running unit whose start has stopped this unit."""
     for name in listed(unit.properties, *CONFLICTS):
         other = find_unit(facts, name)
         if other.get("ActiveState") not in ("active", "activating"):
@@ -237,17 +254,16 @@ def _earlier_job(facts: Facts, chain: Sequence[InspectedUnit]) -> InspectedUnit 
     return None
 
 
-# -- Quotes what systemd or the program has said of a unit, with the settings that this mentions.
-#
-# The messages are of systemd's src/core/service.c, socket.c, unit.c and execute.c.
+# -- The last run
 
 MAX_SETTINGS = 5  # in the evidence
 MAX_QUOTE_LENGTH = 130  # characters, in a cause
+# The messages are from systemd's src/core/service.c, socket.c, unit.c and execute.c.
 _RUN_BEGINS = re.compile(r"^Starting .*\.\.\.$|^Mounting |^Stopped |: Scheduled restart job")
 _RUN_ENDS = re.compile(r": (Failed with result|Skipped due to|Deactivated successfully|Succeeded)")
 _START_LIMIT = "Start request repeated too quickly"
 _SKIPPED = "Skipped due to 'exec-condition'"
-# The first such line of a run says what has ended it. The group matches if the program itself has
+# The first such line of a run shows what ended it. The group matches if the program itself has
 # exited. The statuses from 200 on are systemd's, and 31 is SIGSYS: systemd.exec(5).
 _RUN_FAILS = re.compile(
     r": (?:((?:Main|Mount) process exited(?!.* status=(?:2[0-4]\d|31)/))|\w+ process exited"
@@ -301,7 +317,7 @@ def _condition_reason(unit: InspectedUnit, kind: str) -> Finding | None:
 def last_run(unit: InspectedUnit) -> list[str]:
     """Return the journal of a unit's last run that has ended.
 
-    A start that the start limit has refused is no run: the failure is in the one before it.
+    A start that the start limit refused does not count as a run: the failure is in the run before.
     """
     runs: list[list[str]] = [[]]
     for line in unit.log:
@@ -330,7 +346,7 @@ def program_lines(unit: str, lines: Sequence[str]) -> list[str]:
 
 
 def _last_words(unit: InspectedUnit) -> tuple[str, bool]:
-    """Return the line with which a unit's program has ended, and whether its help follows."""
+    """Return the last line that a unit's program wrote, and whether its usage text follows."""
     last = ""
     for line in program_lines(unit.name, last_run(unit)):
         if _CRASH.search(line):  # its call stack follows
@@ -343,7 +359,7 @@ def _last_words(unit: InspectedUnit) -> tuple[str, bool]:
 
 
 def exit_reason_of(unit: InspectedUnit) -> Finding:
-    """Return the last words of a unit's program, with the owner's settings that they mention."""
+    """Return the last line of a unit's program, with the owner's settings that it mentions."""
     line, has_refused_command = _last_words(unit)
     text = excerpt(": ".join(_LOGRUS_TEXT.findall(line)) or line, MAX_QUOTE_LENGTH)
     evidence = [f"journalctl -u {unit.name}: {line if text != line else 'its last line'}"]
@@ -359,7 +375,7 @@ def exit_reason_of(unit: InspectedUnit) -> Finding:
     look = f"journalctl -b -n 50 -u {shlex.quote(unit.name)}"
     if has_refused_command and settings:
         return _with_correction(reason, settings)
-    # A path in its error may be right, and have a fault of its own.
+    # A path in the error may be configured correctly, and be broken for another reason.
     return replace(reason, look=(look,), is_persistent=False)
 
 
@@ -426,7 +442,7 @@ def _mentioned(unit: InspectedUnit, messages: Sequence[str]) -> list[Setting]:
 
 
 def _with_value_in(unit: InspectedUnit, messages: Sequence[str]) -> list[Setting]:
-    """Return the settings of which the messages have a path, a flag, or the whole value."""
+    """Return the settings whose path, flag or whole value occurs in the messages."""
     text = " ".join(messages)
     found = []
     for setting in in_force(unit.settings, "*"):
@@ -461,7 +477,7 @@ def _blame(
 
 
 def _with_correction(reason: Finding, settings: Sequence[Setting]) -> Finding:
-    """Add the fix for one wrong setting. A failed condition is none: it may protect data."""
+    """Add the fix for a single wrong setting. Not for failed conditions, which may protect data."""
     if len(settings) != 1:
         return reason
     [setting] = settings
@@ -486,30 +502,14 @@ def control_settings(unit: InspectedUnit, state: str) -> list[Setting]:
     return found
 
 
-# -- Finds the settings that are in force in a unit's files, and says where each is written.
+# -- Settings in unit files
 
-# Settings whose assignments add up, until an empty one resets them. Of others the last one counts.
+# Settings whose assignments add up, until an empty one resets them. Otherwise the last one wins.
 _LIST_SETTING = re.compile(
     r"Exec(Start|Condition)|Condition|Assert|Environment|Listen|\w+Paths$|\w+Credential"
     r"|(Runtime|State|Cache|Logs|Configuration)Directory$|SupplementaryGroups|SystemCallFilter"
     r"|TemporaryFileSystem|\w*Capabilit"
 )
-
-
-@frozen_dataclass(kw_only=True)
-class InspectedUnit:
-    """A unit as far as it is known. Facts of older releases have only properties and a log."""
-
-    name: str
-    properties: UnitProperties
-    settings: Sequence[Setting] = ()
-    commands: Sequence[ControlCommand] = ()
-    log: Sequence[str] = ()
-    unmet: Sequence[str] = ()
-
-    def get(self, name: str) -> str:
-        """Return a property; "" if it is not known."""
-        return self.properties.get(name, "")
 
 
 def in_force(settings: Sequence[Setting], *names: str) -> list[Setting]:

@@ -44,7 +44,7 @@ BROKEN_WITHOUT_CONSUL_UNIT = ("consul.*", "swarm.*", "host.dns", "ag.status")
 def _check_consul(facts: Facts) -> Iterator[Finding]:
     """Check Consul's unit, unless Consul runs as a container, as it does with a classic Swarm.
 
-    If Consul starts and then exits by itself, the checks of Consul know more, and report it.
+    If Consul starts and then exits on its own, the checks `consul.*` know more, and report it.
     """
     if facts[SPEC].get("runtime") == "container":
         return
@@ -69,7 +69,7 @@ def _check_consul(facts: Facts) -> Iterator[Finding]:
 
 
 def _lacks_own_file(unit: InspectedUnit, reason: Finding | None) -> bool:
-    """Whether Consul's unit is skipped for one of its own conditions, which are two files."""
+    """Whether Consul's unit is skipped because its binary or its configuration file is missing."""
     if unit.get("ConditionResult") != "no" or unit.get("LoadState") != "loaded" or unit.get("Job"):
         return False
     own_files = (str(paths.CONSUL_BINARY), str(paths.CONSUL_CONFIG))
@@ -138,8 +138,8 @@ def _check_agent(facts: Facts) -> Iterator[Finding]:
             fix=(safe(f"systemctl enable {unit}"),),
         )
     shutdown_drain_state = facts[UNITS].get(paths.SHUTDOWN_DRAIN_UNIT, {}).get("ActiveState")
-    has_made_a_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
-    is_due = facts.is_active(unit) and has_made_a_round and facts.known(MODE) == "native"
+    has_finished_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
+    is_due = facts.is_active(unit) and has_finished_round and facts.known(MODE) == "native"
     if is_due and shutdown_drain_state in ("inactive", "failed"):
         yield warning(
             cause=f"{paths.SHUTDOWN_DRAIN_UNIT} is not active: "
@@ -190,15 +190,11 @@ def _check_daemon_reload(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Finds out whether one systemd unit is down, hangs or keeps restarting, and why.
-#
-# `_unit_failure` asks: is it installed, is it active, does its process do anything? Of a unit that
-# is down, systemd's reason comes first (failed_start.py), and then its program's.
-# The properties of all units are the source UNITS in diagnose/collect.py.
+# -- Why a unit is down
 
 MAX_LENGTH_WITH_PATHS = 160  # of a cause; a longer one names files without UNIT_DIRECTORY
 MAX_RESTARTS = 3
-# After so many restarts a unit is not coming up. At boot, Consul is restarted every second until
+# After this many restarts a unit is not coming up. At boot, Consul is restarted every second until
 # the agent has written its configuration.
 PERSISTENT_RESTARTS = 20
 SHORT_RUN_S = 5.0  # a program that cannot start exits within this time
@@ -222,7 +218,11 @@ def _check_unit(facts: Facts, unit: str, name: str, explains: tuple[str, ...]) -
 
 
 def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
-    """Return the failure of a unit that does not do its work; None if it does."""
+    """Return the failure of a unit that is not working; None if it is.
+
+    It checks in turn that the unit is installed, that it is active, and that its process is not
+    stuck. For a unit that is down, systemd's reason (failed_start.py) comes before its program's.
+    """
     properties = facts[UNITS].get(unit, {})
     load = properties.get("LoadState", "")
     active = properties.get("ActiveState", "")
@@ -246,9 +246,9 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
     details = find_unit(facts, unit)
     if load != "loaded":
         reason = start_reason(facts, details) or Finding(cause=f"its unit is wrong ({load})")
-        verb = "would not start again" if active == "active" else "does not start"
-        return replace(_reason_finding(details, f"{name} {verb}", reason), is_persistent=True)
-    # systemd calls a unit `activating`, too, while it waits to start a failed one again.
+        outcome = "would not start again" if active == "active" else "does not start"
+        return replace(_reason_finding(details, f"{name} {outcome}", reason), is_persistent=True)
+    # A failed unit is also `activating` while systemd waits to restart it.
     is_retried = active == "activating" and result not in ("", "success")
     if active in LIVE_STATES and not is_retried:
         return _running_unit_failure(facts, details, name)
@@ -279,7 +279,7 @@ def _state_evidence(unit: InspectedUnit) -> str:
 
 
 def _reason_finding(unit: InspectedUnit, subject: str, reason: Finding) -> Finding:
-    """Return the failure for a reason that systemd has. `subject` is how its cause begins."""
+    """Return the failure for a reason from failed_start.py. `subject` is how its cause begins."""
     may_succeed_yet = (
         unit.get("ActiveState") == "activating" and _restart_count(unit) <= MAX_RESTARTS
     )
@@ -382,7 +382,7 @@ def _systemd_finding(facts: Facts, unit: InspectedUnit, name: str) -> Finding | 
 
 
 def _program_finding(facts: Facts, unit: InspectedUnit, subject: str) -> Finding:
-    """Return the failure of a program that has exited by itself, in its own words."""
+    """Return the failure of a program that has exited on its own, quoting its last line."""
     reason = exit_reason_of(unit)
     engine_root = facts.known_object(DATA_ROOT).get("path", "/var/lib/docker")
     for line in reversed(last_run(unit)):
@@ -423,16 +423,16 @@ def _stopped_finding(unit: InspectedUnit, name: str) -> Finding:
 def _was_stopped(unit: InspectedUnit) -> bool:
     """Whether somebody has stopped a unit. Consul then exits with 1, and leaves its unit `failed`.
 
-    If Consul exits by itself, systemd restarts it, so its unit is `activating`.
+    If Consul exits on its own, systemd restarts it, so its unit is `activating`.
     """
     if unit.name == paths.CONSUL_UNIT and unit.get("ActiveState") == "failed":
         return not has_hit_start_limit(unit)
     return unit.get("Result") in ("", "success")
 
 
-# -- The few errors of dockerd and containerd that a command removes.
+# -- Fixes for known errors
 
-# By the line that shows it. `{engine}` is the Engine's data-root.
+# Errors of dockerd and containerd, by their log line. `{engine}` is the Engine's data-root.
 REMEDIES: tuple[tuple[str, Fix], ...] = (
     (
         r"pid file found, ensure docker is not running or delete ([^\s:\"]+)",
@@ -446,7 +446,7 @@ REMEDIES: tuple[tuple[str, Fix], ...] = (
             comment="older than the other managers know it; the node joins them again",
         ),
     ),
-    # A container that mounts a socket has Docker make a directory if there is none.
+    # If a container mounts a socket that does not exist, Docker creates a directory at its path.
     (r"listener for main endpoint: is a directory", safe("rmdir /run/containerd/containerd.sock")),
     (r"(/\S+\.sock): is a directory", safe("rmdir {0}")),
 )
@@ -455,7 +455,7 @@ REMEDIES: tuple[tuple[str, Fix], ...] = (
 def remedy_commands(line: str, data_root: str, now: float = 0.0) -> Fixes:
     """Return the commands that remove the cause which a log line shows; () if none are known.
 
-    `now` is a Unix time. It is the suffix of what they move away, as in
+    `now` is a Unix time, which is appended to anything that the commands move away, as in
     `advice.move_away_command`.
     """
     for pattern, fix in REMEDIES:

@@ -1,1 +1,1 @@
-"""The checks `use.*`, which try what a node is for: to start containers and serve their ports."""
+"""The checks `use.*`, which test what a node is for: starting containers and serving ports."""

@@ -30,12 +30,9 @@ from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S, SwarmTask
 from nodeagent.shared.findings import Facts, Finding, post_startup_check, warning
 from nodeagent.shared.fixes import Fixes, safe
 
-MAX_INSPECTED = 5  # containers, each with a call of its own
-INIT_PROGRAMS = (
-    "docker-init",
-    "tini",
-    "dumb-init",
-)  # first processes that only wait for another one
+MAX_INSPECTED = 5  # containers, each with its own API call
+# Init programs, which run as the first process and only wait for the real program.
+INIT_PROGRAMS = ("docker-init", "tini", "dumb-init")
 MAX_LINE_LENGTH = 300  # of a line of a container's output
 # What precedes each part of a log: https://docs.docker.com/reference/api/engine/, `ContainerAttach`
 _FRAME_HEADER = re.compile(r"[\0-\3]\0\0\0.{4}", re.DOTALL)
@@ -46,11 +43,11 @@ MAX_RESTARTS = 2  # this many may be a coincidence
 
 
 class ContainerFacts(StoredContainer):
-    """A container, with what its files do not say."""
+    """A container, with the facts that are not in its files."""
 
     did_run: bool  # it ran in the baseline
     had_policy: bool  # it ran then, with a restart policy that keeps it running
-    is_frozen: bool  # its program was sent SIGSTOP; `pid` is that process's then
+    is_frozen: bool  # its program was sent SIGSTOP; `pid` is then that of the stopped process
     health: str  # starting | unhealthy; else ""
     last_words: str  # its last log line if it has exited, or its health check's output
 
@@ -70,7 +67,7 @@ def _container_facts(context: Context) -> list[ContainerFacts]:
     found = []
     for container in sorted(stored, key=lambda each: -each["ended_at"]):
         if container["service"] and container["state"] not in ("running", "paused"):
-            continue  # the Swarm has replaced it, or says why not
+            continue  # the Swarm has replaced it, or use.tasks reports why not
         did_run = baseline_items.get(container["name"], Item()).value == "running"
         policy = baseline_items.get(f"{container['name']}: restart", Item()).value
         frozen_pid = _frozen_pid(context, container["pid"]) if container["pid"] else 0
@@ -91,7 +88,7 @@ def _container_facts(context: Context) -> list[ContainerFacts]:
 
 
 def _frozen_pid(context: Context, pid: int) -> int:
-    """Return a container's first process, or the one below its init, if it is stopped; else 0."""
+    """Return a container's first process, or its init's child, if it is stopped; else 0."""
     pids = [pid]
     if context.read_text(f"/proc/{pid}/comm").strip() in INIT_PROGRAMS:
         pids += map(int, context.read_text(f"/proc/{pid}/task/{pid}/children").split()[:1])
@@ -125,7 +122,7 @@ CONTAINERS = FactSource("meant.containers", _container_facts)
 
 
 def _lingering_tasks(context: Context) -> list[list[str]]:
-    """On a manager, return the node and container of each task that outlasts its stop order."""
+    """On a manager, return the node and container of each task that should have stopped by now."""
     now = context.probes.clock()["now"]
     late = []
     for task in map(SwarmTask, context.cached(list_tasks)):
@@ -215,7 +212,7 @@ def _container_fix(container: ContainerFacts) -> Fixes:
 
 
 def _container_look(container: ContainerFacts) -> tuple[str, ...]:
-    """Return the command that shows a container's log, if its program can have said why."""
+    """Return the command that shows a container's log, if its program may have logged the cause."""
     if container["is_frozen"] or container["error"]:
         return ()
     return (f"docker logs --tail 20 {shlex.quote(container['name'])}",)

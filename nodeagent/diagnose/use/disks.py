@@ -1,4 +1,4 @@
-"""Checks that disks are mounted and take what is written, and that users reach the Engine."""
+"""Checks that disks are mounted and writable, and that users can reach the Engine's socket."""
 
 from __future__ import annotations
 
@@ -108,17 +108,17 @@ def _container_targets(context: Context, container: StoredContainer) -> dict[str
     for inside in {*container["mounts"], *container["written"]} if len(ids) == 2 else ():
         source = container["mounts"].get(inside, "")
         is_written = inside in container["written"]
-        verb = "write to" if is_written else "read"
+        access = "write to" if is_written else "read"
         path = os.path.normpath(f"/proc/{container['pid']}/root/{inside}")
         target = WriteTarget(path, ids[0], ids[1], is_written)
-        targets[f"{verb} {source or inside} as {container_title(container)}"] = target
+        targets[f"{access} {source or inside} as {container_title(container)}"] = target
     return targets
 
 
 DISKS = FactSource("try.disks", _probe_disks, is_slow=True)
 
 
-def _find_other_disks(context: Context) -> list[dict[str, str]]:
+def _find_stale_mounts(context: Context) -> list[dict[str, str]]:
     """Return the mounts for which a running container and this machine have different devices."""
     found = []
     for container in running_containers(context) if context.probes.is_root() else ():
@@ -135,7 +135,7 @@ def _find_other_disks(context: Context) -> list[dict[str, str]]:
     return found
 
 
-OTHER_DISKS = FactSource("meant.mounts", _find_other_disks, is_slow=True)
+OTHER_DISKS = FactSource("meant.mounts", _find_stale_mounts, is_slow=True)
 
 
 def _check_disks(facts: Facts) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""Checks that a program listens behind each port that a container or a service publishes."""
+"""Checks that a program listens on each port that a container or a service publishes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libn
 
 
 class TargetPort(NamedTuple):
-    """A port of a container to which published ports lead."""
+    """A container port to which published ports are forwarded."""
 
     port: int
     protocol: str  # tcp | udp; "" for ingress, where the Engine does not tell a worker
@@ -45,7 +45,7 @@ class TargetPort(NamedTuple):
 
 
 class DeadPort(TypedDict):
-    """A port of a container on which nothing listens that other machines could reach."""
+    """A container port without a listener that other machines could reach."""
 
     container: str
     service: str
@@ -166,7 +166,7 @@ DEAD_PORTS = FactSource("try.listeners", _find_dead_ports, is_slow=True)
 
 
 def _task_listeners(context: Context) -> dict[str, list[str]]:
-    """Return for each service where one of its tasks here listens on TCP, as `ADDRESS:PORT`."""
+    """Return, for each service, the TCP `ADDRESS:PORT`s on which one of its tasks here listens."""
     if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
         return {}
     pids = {each["service"]: each["pid"] for each in running_containers(context) if each["service"]}
@@ -176,7 +176,7 @@ def _task_listeners(context: Context) -> dict[str, list[str]]:
     }
 
 
-# No check of this node judges it: a server asks for it (services/task_nodes.py).
+# No check on this node uses it. A server requests it (services/task_nodes.py).
 TASK_LISTENERS = FactSource(LISTENERS_SOURCE, _task_listeners, is_slow=True)
 
 

@@ -20,15 +20,13 @@ from nodeagent.shared.findings import Facts, Finding, failure, post_startup_chec
 
 
 def _probe_log_listeners(context: Context) -> ProbeResults:
-    """Connect to the log drivers' servers. A container needs its own, whatever the baseline has."""
+    """Connect to the log drivers' servers, regardless of the baseline: containers need them."""
     endpoints = {}
     for container in running_containers(context):
         driver, *addresses = container["logs"]
         for host, port in re.findall(r"^(.+):(\d+)$", "".join(addresses)):
-            endpoints[f"{driver} at {host}:{port}, where {container_title(container)} logs"] = (
-                host,
-                int(port),
-            )
+            name = f"{driver} at {host}:{port}, where {container_title(container)} logs"
+            endpoints[name] = (host, int(port))
     errors = connection_errors(context, endpoints, list(endpoints)[:MAX_PROBES])
     return {"worked": [], "failed": {name: error for name, error in errors.items() if error}}
 
@@ -37,7 +35,7 @@ LOG_LISTENERS = FactSource("try.logs", _probe_log_listeners, is_slow=True)
 
 
 def _default_log_error(context: Context) -> str:
-    """Return why nobody takes the logs of new containers, which then do not start; or ""."""
+    """Return why the default log driver cannot connect, so that no container starts; or ""."""
     options = daemon_options(context)
     given = options.get("log-opts")
     target = stored_containers.log_target(

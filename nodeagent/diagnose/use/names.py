@@ -1,4 +1,8 @@
-"""The checks that programs resolve names: the cluster's own, and others if they once did."""
+"""Checks that programs resolve the cluster's names, and other names that resolved in the baseline.
+
+The cluster's names are resolved through the C library, and compared with Consul's answer. The other
+names are those of registries and package sources, resolved on the machine and in containers.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +47,30 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import restarts, safe
 
-# -- Checks that programs resolve names: the cluster's own always, others if they did before.
-
+HOSTS_FILE = "/etc/hosts"
 DNS_SOURCES = ("dns", "resolve")  # the sources in nsswitch.conf(5) that lead to Consul
+IN_CONTAINER_PREFIX = "in "  # the prefix of DNS probes that run in a container's network
+
+
+class WrongName(TypedDict):
+    """A name that the C library resolves to none of the addresses that Consul has for it."""
+
+    name: str
+    expected: list[str]
+    found: list[str]
+    error: str  # the C library's, if it has found nothing
+    is_in_hosts_file: bool
+
+
+class ClusterNames(TypedDict, total=False):
+    """Empty if all names resolve, or if nodeagent does not set up DNS on this node."""
+
+    wrong: list[WrongName]
+    sources: str | None  # what follows `hosts:` in nsswitch.conf; None without such a line
+    servers: list[str]  # in resolv.conf
+
+
+# -- Findings
 
 
 def _check_names(facts: Facts) -> Iterator[Finding]:
@@ -86,7 +111,7 @@ def _lost_name_finding(facts: Facts, errors: dict[str, str]) -> Finding:
 
 
 def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[str]) -> Finding:
-    """Return the finding for the first place on a lookup's way that keeps it from Consul."""
+    """Return the finding for the first place at which a lookup fails to reach Consul."""
     wrong = names["wrong"][0]
     name = wrong["name"]
     found = ", ".join(wrong["found"])
@@ -103,7 +128,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
             explains=(),
         )
     symptom = "the cluster's names do not resolve on this machine"
-    # The agent has done its part, and waits: the owner's files will not change by themselves.
+    # The agent has done its part, and waits for the owner to correct their own files.
     is_awaited = find_step(facts, "names").get("state") == "waiting"
     sources = names["sources"]
     if sources is not None and not _reaches_dns(sources):
@@ -162,32 +187,13 @@ def _reaches_dns(sources: str) -> bool:
     return False
 
 
-# -- Resolves the cluster's own names through the C library, and compares the result with Consul's.
+# -- The cluster's names
 
-HOSTS_FILE = "/etc/hosts"
 TIMEOUT_S = 6.0
 MAX_NAMES = 6
-# Consul answers with three addresses of a service, chosen at random, so answers are added up.
+# Consul answers with three addresses of a service, chosen at random, so answers are combined.
 ATTEMPTS = 3
 _ADDRESS = re.compile(r"(?<!\S)\d+(?:\.\d+){3}(?!\S)")
-
-
-class WrongName(TypedDict):
-    """A name that the C library resolves to none of the addresses that Consul has for it."""
-
-    name: str
-    expected: list[str]
-    found: list[str]
-    error: str  # the C library's, if it has found nothing
-    is_in_hosts_file: bool
-
-
-class ClusterNames(TypedDict, total=False):
-    """Nothing if all names resolve, or if nodeagent does not set up DNS on this node."""
-
-    wrong: list[WrongName]
-    sources: str | None  # what follows `hosts:` in nsswitch.conf; None without such a line
-    servers: list[str]  # in resolv.conf
 
 
 def _compare_names(context: Context) -> ClusterNames:
@@ -197,7 +203,9 @@ def _compare_names(context: Context) -> ClusterNames:
     in_hosts_file = re.sub(r"#.*", "", context.read_text(HOSTS_FILE)).lower().split()
     names = [f"consul.service.{domain}"]
     own_name = f"{short_hostname(context.probes.hostname())}.node.{domain}".lower()
-    if own_name not in in_hosts_file:  # as the machine's full name, it may rightly be 127.0.1.1
+    if (
+        own_name not in in_hosts_file
+    ):  # as the machine's full name, it may legitimately be 127.0.1.1
         names.append(own_name)
     names += [name for name in in_hosts_file if name.endswith(f".{domain}") and name != own_name]
     names = list(dict.fromkeys(names))[:MAX_NAMES]
@@ -269,13 +277,12 @@ def _ask_consul(context: Context, name: str) -> set[str]:
 CLUSTER_NAMES = FactSource("try.cluster_names", _compare_names, is_slow=True)
 
 
-# -- Resolves the host names of registries and package sources, on the machine and in containers.
+# -- Registries and package sources
 
 ANY_NAME = "any name below "  # a random name is in no cache; "no such name" is an answer
 NO_SUCH_NAME = ("Name or service not known", "No address associated with hostname")
 DOCKER_HUB = "registry-1.docker.io"
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
-IN_CONTAINER_PREFIX = "in "  # the prefix of DNS probes that run in a container's network
 MAX_NETWORKS = 3  # in each of which one container looks up a name
 
 
@@ -322,7 +329,7 @@ def _probe_names(context: Context) -> ProbeResults:
 
 
 def _one_container_per_network(context: Context, host: str) -> dict[str, StoredContainer]:
-    """Return one container per network, by probe name; prefer those that passed in the baseline."""
+    """Return one container per network, by probe name; preferably one from the baseline."""
     candidates = {
         f"{IN_CONTAINER_PREFIX}{container_title(each)}, {host}": each
         for each in running_containers(context)

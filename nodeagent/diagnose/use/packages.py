@@ -25,7 +25,7 @@ APT_PROBE = "apt-get update"
 
 
 def _probe_package_sources(context: Context) -> ProbeResults:
-    """Have apt fetch from its sources and verify their signatures."""
+    """Make apt fetch from its sources and verify their signatures."""
 
     def run_all(_due: list[str]) -> dict[str, str]:
         since = context.cached(find_baseline).at or context.probes.clock()["now"]
@@ -64,7 +64,7 @@ def _check_packages(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- Finds out whether `apt-get update` would succeed, without changing the machine.
+# -- Dry run of `apt-get update`
 
 #: apt writes to these, but the probe does not. apt creates them if they are missing.
 APT_DIRECTORIES = ("/var/lib/apt/lists", "/var/cache/apt")
@@ -115,7 +115,7 @@ _SANDBOX_ERROR = re.compile(
 def update_error(probes: Probes, since: float) -> str:
     """Return the error with which apt or one of its hooks would fail; "" if there is none.
 
-    Only hooks whose files changed after `since` (in s since 1970) are run: the others have worked.
+    Only hooks whose files changed after `since` (in s since 1970) are run: the others worked.
     """
     search = ("find", "/etc/apt", "-newerct", f"@{since:.0f}")
     try:

@@ -1,4 +1,4 @@
-"""Checks that a container has started and ended on this node, and says why if it has not."""
+"""Checks that a test container starts and exits on this node, and explains why if it does not."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 # A bundle of 0.2.0 has the results of running the shim and the runtime.
 RUNTIME_PROBES: Fact[ProbeResults] = Fact("try.runtime")
-# What runc says if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
+# runc's error if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
 _PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs')
 # Errors that any other container would have too, whichever step reports them.
 _FAULT_OF_NODE = re.compile(
@@ -70,7 +70,7 @@ class BrokenProgram(TypedDict):
 
 
 class ContainerStart(TypedDict, total=False):
-    """A `ContainerRun`; nothing without root, or while the Engine is down."""
+    """A `ContainerRun`; empty without root, or while the Engine is down."""
 
     stage: str
     status: int
@@ -153,7 +153,7 @@ def _search_path(context: Context) -> list[str]:
 
 
 def _find_package(context: Context, candidates: list[str]) -> tuple[str, str]:
-    """Return the package that has one of these paths of a program, and the path; or "" twice."""
+    """Return the package that owns one of these paths, and that path; ("", "") if none does."""
     pattern = f"*/{PurePosixPath(candidates[0]).name}"
     with contextlib.suppress(HostError):
         listing = context.probes.run("dpkg-query", "--search", pattern, timeout_s=2.0)
