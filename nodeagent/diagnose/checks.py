@@ -26,7 +26,7 @@ from nodeagent.diagnose.services import connections, tasks
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
 from nodeagent.diagnose.units import facts as units_facts
 from nodeagent.diagnose.units import units
-from nodeagent.diagnose.use import aside, listeners, logs, names, start
+from nodeagent.diagnose.use import aside, images, listeners, logs, names, start
 from nodeagent.diagnose.use import containers as use_containers
 from nodeagent.diagnose.use import disks as use_disks
 from nodeagent.diagnose.use import packages as use_packages
@@ -116,7 +116,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     use_packages.PACKAGE_SOURCES,
     use_packages.UPDATE_ERROR,
     names.CLUSTER_NAMES,
-    start.DAMAGED_IMAGES,
+    images.DAMAGED_IMAGES,
     listeners.DEAD_PORTS,
     listeners.TASK_LISTENERS,
     use_containers.CONTAINERS,
@@ -214,6 +214,7 @@ CHECKS: tuple[Check, ...] = (
     *agent.CHECKS,
     *names.CHECKS,
     *start.CHECKS,
+    *images.CHECKS,
     *limits.USE_CHECKS,
     *use_disks.CHECKS,
     *logs.CHECKS,

@@ -16,7 +16,7 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
-from tests.unit.diagnose.baseline.test_probes_since_baseline import stored
+from tests.unit.diagnose.baseline.baseline.test_probes_since_baseline import stored
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
 from tests.unit.diagnose.probes import FakeProbes

@@ -13,7 +13,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.facts import log_line_time, parse_daemon_json
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.probes.protocol import HttpResponse, Stat
-from tests.unit.diagnose.baseline.test_probes_since_baseline import stored
+from tests.unit.diagnose.baseline.baseline.test_probes_since_baseline import stored
 from tests.unit.diagnose.probes import FakeProbes
 
 SHOWN = """\

@@ -1,4 +1,4 @@
-"""Surroundings."""
+"""Nodes on which `diagnose` runs without root, or without a valid spec."""
 
 from tests.unit.diagnose.cases import Case
 

@@ -1,4 +1,4 @@
-"""Nodes on which a container, an image, a name or a published port fails when it is tried."""
+"""Nodes on which a container, an image, a name or a published port fails when it is probed."""
 
 from __future__ import annotations
 
