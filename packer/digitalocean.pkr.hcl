@@ -1,4 +1,4 @@
-# A snapshot at DigitalOcean, for droplets that are nodes as soon as they have booted:
+# Builds a DigitalOcean snapshot for droplets that become nodes as soon as they have booted:
 #
 #   export DIGITALOCEAN_API_TOKEN=...        # DIGITALOCEAN_TOKEN for Packer 1.7 and newer
 #   packer build -var release=nodeagent-0.4.0-x86_64.pyz -var cluster=cluster.yaml \
@@ -6,12 +6,12 @@
 
 variable "release" {
   type        = string
-  description = "The self-contained file of a release of nodeagent."
+  description = "The single-file binary from a nodeagent release."
 }
 
 variable "cluster" {
   type        = string
-  description = "The cluster file: which Consul is baked in, and with which options the Engine runs."
+  description = "The cluster file, which sets the Consul version and the Docker options in the image."
 }
 
 variable "name" {
@@ -23,7 +23,7 @@ variable "name" {
 variable "image" {
   type        = string
   default     = "debian-13-x64"
-  description = "What the snapshot is made from."
+  description = "The base image of the snapshot."
 }
 
 variable "region" {
@@ -34,7 +34,7 @@ variable "region" {
 variable "size" {
   type        = string
   default     = "s-1vcpu-1gb"
-  description = "Droplets made from the snapshot have at least this one's disk."
+  description = "The size of the build droplet. Droplets created from the snapshot need a disk at least as large."
 }
 
 source "digitalocean" "node" {

@@ -1,26 +1,26 @@
-# Any machine, over SSH: afterwards it is sealed, and to be switched off and copied.
+# Prepares and seals any machine over SSH. Afterwards, shut it down and copy its disk.
 #
 #   packer build -var host=192.0.2.7 -var key=~/.ssh/id_ed25519 \
 #     -var release=nodeagent-0.4.0-x86_64.pyz -var cluster=cluster.yaml packer/machine.pkr.hcl
 
 variable "release" {
   type        = string
-  description = "The self-contained file of a release of nodeagent."
+  description = "The single-file binary from a nodeagent release."
 }
 
 variable "cluster" {
   type        = string
-  description = "The cluster file: which Consul is baked in, and with which options the Engine runs."
+  description = "The cluster file, which sets the Consul version and the Docker options in the image."
 }
 
 variable "host" {
   type        = string
-  description = "The machine's address. Root can log in there."
+  description = "The machine's address. It must allow root to log in over SSH."
 }
 
 variable "key" {
   type        = string
-  description = "The file of root's private key for it."
+  description = "The private key file for logging in as root."
 }
 
 source "null" "machine" {

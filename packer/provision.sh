@@ -1,11 +1,11 @@
 #!/bin/sh
-# This machine becomes an image of nodes. Packer runs it, as root, after it has put the file of a
-# release at /tmp/nodeagent.pyz and a cluster file at /tmp/cluster.yaml.
+# Turns this machine into an image for nodes. Packer runs the script as root, after it has copied
+# the binary to /tmp/nodeagent.pyz and a cluster file to /tmp/cluster.yaml.
 set -eu
 export DEBIAN_FRONTEND=noninteractive SHIV_ROOT=/opt/nodeagent/lib
 
 if command -v cloud-init >/dev/null; then
-    # It may be installing packages, too. 2: done, with warnings (since 23.4).
+    # cloud-init may be installing packages too. Since 23.4, exit code 2 means done with warnings.
     cloud-init status --wait >/dev/null || [ $? = 2 ]
 else
     echo 'There is no cloud-init here: something else has to give clones their SSH keys.'
@@ -13,13 +13,14 @@ fi
 
 if command -v apt-get >/dev/null; then
     if ! command -v python3 >/dev/null; then
-        # apt-daily may be at it, or the network not up. After a while any list will do.
+        # apt-daily may hold the lock, or the network may not be up yet. After five minutes,
+        # accept incomplete package lists.
         timeout 300 sh -c 'until apt-get -q --error-on=any update; do sleep 5; done' ||
             apt-get -q update
         apt-get -q -y -o DPkg::Lock::Timeout=-1 install --no-install-recommends python3
     fi
-    # What a first boot installs, by the script that does it there. That includes the packages for
-    # `ports` and `updates`, which may stand only in the cluster file of the clones.
+    # Install the packages that a first boot would install, with the same script. Include those for
+    # `ports` and `updates`, because these keys may appear only in the clones' cluster file.
     PYTHONPATH=/tmp/nodeagent.pyz/site-packages/nodeagent/data/cloud-init python3 -c '
 import bootstrap
 wanted = {"engine": "docker.io", "with_engine": "needrestart", "nft": "nftables"}

@@ -1,10 +1,10 @@
-# Droplets for a cluster, behind a firewall, with Terraform or OpenTofu:
+# Creates the droplets and the firewall for a cluster, with Terraform or OpenTofu:
 #
 #   export DIGITALOCEAN_TOKEN=...
 #   tofu init && tofu apply
 #   tofu output -raw machines | nodeagent bootstrap demo -
 #
-# Further workers: -var workers=2, then the last command again.
+# To add workers, apply with -var workers=2 and repeat the last command.
 
 terraform {
   required_providers {
@@ -18,7 +18,7 @@ terraform {
 variable "cluster" {
   type        = string
   default     = "demo"
-  description = "The cluster's name, and that of its tag and its firewall."
+  description = "The name of the cluster, which is also used for its tag and its firewall."
 }
 
 variable "servers" {
@@ -45,7 +45,7 @@ variable "size" {
 variable "image" {
   type        = string
   default     = "debian-13-x64"
-  description = "A slug, or the number of a snapshot of your own."
+  description = "An image slug, or the ID of your own snapshot."
 }
 
 data "digitalocean_ssh_keys" "all" {}
@@ -111,7 +111,7 @@ resource "digitalocean_droplet" "node" {
   tags       = [digitalocean_tag.cluster.id]
   depends_on = [digitalocean_firewall.cluster]
 
-  # A newer image would destroy all servers at once. Replace one after another:
+  # Otherwise a new image would replace all servers at once. Replace them one at a time:
   # tofu apply -replace='digitalocean_droplet.node["server1"]'
   lifecycle {
     ignore_changes = [image, ssh_keys, user_data]
@@ -119,7 +119,7 @@ resource "digitalocean_droplet" "node" {
 }
 
 output "machines" {
-  description = "The list that `nodeagent bootstrap` takes."
+  description = "The machine list for `nodeagent bootstrap`."
   value = join("", [
     for droplet in digitalocean_droplet.node :
     "${droplet.name} ${droplet.ipv4_address} ${droplet.ipv4_address_private}\n"

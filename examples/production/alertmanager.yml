@@ -3,7 +3,7 @@ route:
   group_by: [alertname]
 
 receivers:
-  # Or mail, Slack, a pager: https://prometheus.io/docs/alerting/latest/configuration/
+  # For email, Slack or a pager, see https://prometheus.io/docs/alerting/latest/configuration/
   - name: operator
     webhook_configs:
       - url: https://alerts.example.com/

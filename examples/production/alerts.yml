@@ -3,7 +3,7 @@ groups:
     rules:
       - alert: NodeDown
         expr: up{job="node"} == 0
-        for: 10m  # an update with a reboot takes less
+        for: 10m  # longer than an update with a reboot takes
         annotations:
           summary: "{{ $labels.instance }} does not answer, or is drained"
 
@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: "nodeagent on {{ $labels.instance }} has stopped, or writes no metrics"
 
-      - alert: NodeCertificateExpires  # it is renewed 45 days before
+      - alert: NodeCertificateExpires  # it is normally renewed 45 days before it expires
         expr: nodeagent_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} is not renewed"
@@ -35,7 +35,7 @@ groups:
         expr: >-
           nodeagent_volume_backup_overdue == 1 or nodeagent_volume_backup_inconsistent == 1
           or nodeagent_volume_backups_failing
-        for: 90m  # the next backup may mend it
+        for: 90m  # the next backup may succeed
         annotations:
           summary: "A volume of {{ $labels.instance }} has no good backup: run nodeagent backup"
 
@@ -45,7 +45,7 @@ groups:
         annotations:
           summary: "No backup was copied off-site for hours: run nodeagent status --cluster"
 
-      - alert: DiskFull  # at 20 %, nodeagent has removed the images that it can
+      - alert: DiskFull  # nodeagent already removes unused images below 20 % free
         expr: >-
           node_filesystem_avail_bytes{fstype=~"ext4|xfs|btrfs"}
           / node_filesystem_size_bytes < 0.1

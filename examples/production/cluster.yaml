@@ -1,22 +1,22 @@
-# The cluster of docs/production-example.md. docs/spec.md has all keys.
+# The cluster file for docs/production-example.md. All keys are listed in docs/spec.md.
 cluster: prod
-servers: 3              # one can be away: updated, rebooted or lost
+servers: 3              # one server can be down for an update, a reboot or a failure
 address: 10.10.0.0/16   # your private network; on droplets: metadata:private
-balance: true           # spread the tasks again when a node is back
+balance: true           # rebalance the tasks when a node comes back
 
 consul:
   image: hashicorp/consul:2.1.0
 
-# Everything else that containers publish answers only the cluster's machines.
+# All other published ports are reachable only from the cluster's machines.
 ports:
   public: [80, 443]
 
-# One node at a time. The site is down while the database's node is updated.
+# Nodes are updated one at a time. The site is down while the database's node is updated.
 updates:
   window: Tue,Wed 02:00-05:00   # UTC
   packages: [security, engine]
 
-# The volumes and the cluster's own backups go there. restic.env has the credentials.
+# Volume backups and cluster backups go to this repository. The credentials are in restic.env.
 backups:
   every: 1h
   volumes:
@@ -25,4 +25,4 @@ backups:
 engine:
   log: {driver: local, max_size: 20m, max_file: 5}
   options:                    # keys of daemon.json
-    no-new-privileges: true   # setuid programs in containers gain nothing
+    no-new-privileges: true   # setuid programs in containers cannot gain privileges

@@ -11,7 +11,7 @@ alerting:
 scrape_configs:
   - job_name: node
     static_configs:
-      # A line for each node. Discovery by DNS would drop a failed node, and its alert with it.
+      # List every node. DNS discovery would drop a failed node, so its alert would not fire.
       - targets:
           - server1.node.consul:9100
           - server2.node.consul:9100

@@ -1,11 +1,11 @@
-# The stack of docs/production-example.md.
-# dnsrr: a service's name resolves to its healthy tasks, without a virtual IP.
+# The stack for docs/production-example.md.
+# With dnsrr, a service's name resolves to its healthy tasks, without a virtual IP.
 name: site
 
 services:
   proxy:
     image: caddy:2
-    ports:  # in host mode, so that it sees the clients' addresses
+    ports:  # in host mode, so that the proxy sees the clients' addresses
       - {mode: host, published: 80, target: 80}
       - {mode: host, published: 443, target: 443}
       - {mode: host, published: 443, target: 443, protocol: udp}
@@ -15,11 +15,12 @@ services:
     deploy:
       mode: global
       endpoint_mode: dnsrr
-      # Each gets its own certificate, and Let's Encrypt issues five a week for one name.
+      # Servers only: each proxy orders its own certificate, and Let's Encrypt issues at most
+      # five a week for one name.
       placement: {constraints: [node.role == manager]}
       update_config: {delay: 10s, failure_action: rollback}
 
-  # Miniflux, a feed reader, stands for your application.
+  # Miniflux, a feed reader, stands in for your application.
   app:
     image: miniflux/miniflux:2.2.6
     command: [sh, -c, "PGPASSWORD=$$(cat /run/secrets/db_password) exec miniflux"]
@@ -38,7 +39,7 @@ services:
     deploy:
       replicas: 2
       endpoint_mode: dnsrr
-      # An old task ends when its successor is healthy, also when its node is drained.
+      # An old task is stopped only when its replacement is healthy, even during a drain.
       update_config: {order: start-first, failure_action: rollback}
       rollback_config: {order: start-first}
       resources: {limits: {memory: 256M}}
@@ -58,7 +59,7 @@ services:
     stop_grace_period: 1m
     deploy: {endpoint_mode: dnsrr}
 
-  # The machine's metrics, and those that nodeagent writes to a file.
+  # The machine's metrics, and the metrics that nodeagent writes to a file.
   node-exporter:
     image: prom/node-exporter:v1.9.0
     command:
@@ -94,10 +95,10 @@ networks:
   database:
   monitoring:
 
-volumes:  # each node has its own
+volumes:  # volumes are local to each node
   certificates:
   database:
-  metrics: {labels: {nodeagent.disposable: "true"}}  # not pinned, and in no backup
+  metrics: {labels: {nodeagent.disposable: "true"}}  # neither pinned nor backed up
   silences:
 
 secrets:

@@ -1,5 +1,5 @@
-# For Packer 1.7 and newer, once: packer init packer/plugins
-# It is a separate file because 1.6, which has the plugin built in, refuses this block.
+# With Packer 1.7 and newer, run this once: packer init packer/plugins
+# This is a separate file because Packer 1.6, which has the plugin built in, rejects this block.
 packer {
   required_plugins {
     digitalocean = {
