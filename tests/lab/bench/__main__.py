@@ -45,7 +45,7 @@ def measure_memory(lab: Lab, _: Options) -> Iterator[Table]:
     """Look at what a node has in memory for being one, on the only machine of the box."""
     table = Table(
         "Memory of a node",
-        "In MB (Pss), of a cluster of one server at rest. Docker and containerd come on top.",
+        "In MB (Pss), for an idle cluster with one server. Docker and containerd are not included.",
     )
     [(name, address), *_others] = cluster.SERVERS.items()
     file = cluster.cluster_file(lab, servers=1, join=[address])
@@ -61,8 +61,8 @@ def measure_rest(lab: Lab, options: Options) -> Iterator[Table]:
     """Look at what the agents use while nothing happens."""
     table = Table(
         "An agent at rest",
-        f"Of each of three servers and a worker, over {options.rest_s:g} s. Memory is RSS, and "
-        "processor time includes the programs that an agent starts.",
+        f"For each agent of three servers and a worker, over {options.rest_s:g} s. Memory is RSS, "
+        "and processor time includes the programs that the agent starts.",
     )
     nodes = {**cluster.SERVERS, **cluster.WORKERS}
     with cluster.ready(cluster.make(lab, cluster.cluster_file(lab), nodes)) as machines:
@@ -76,9 +76,9 @@ def measure_thousand(lab: Lab, options: Options) -> Iterator[Table]:
     """Have three servers look after more and more workers, most of which are not there."""
     table = Table(
         "Three servers and many workers",
-        "The servers are real. A real agent's requests at rest, and those from a boot until the "
-        "node is ready, are replayed for workers that are not there: these do not gossip, and are "
-        "in no Swarm. Each watches the key that is written.",
+        "The servers are real, and the workers are simulated by replaying a real agent's requests, "
+        "both while it is idle and from boot until the node is ready. The simulated workers do not "
+        "gossip and are not in a Swarm. Each of them watches the key that is written.",
     )
     with thousand_workers.booted(lab) as (*servers, worker):
         record = thousand_workers.record(worker)

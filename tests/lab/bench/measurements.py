@@ -15,24 +15,28 @@ RESULTS = cluster.PROJECT / "docs/bench.json"
 DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
 #: From this heading on, the page has figures that tests print, which are copied there by hand.
 CAMPAIGNS_HEADING = "## Measured by campaigns"
-WAITS = "What an owner waits for"  # how the titles of the first tables begin
+WAITS = "Command run times"  # how the titles of the first tables begin
 
-INTRODUCTION = """# Measured
+INTRODUCTION = """# Benchmarks
 
-All machines are containers that share the processors of one computer, so times on yours will \
-differ. A cell has the median, with the lowest and highest value in brackets. `make bench` writes \
-this page, and [every value as JSON](bench.json).
+All machines in these measurements are containers that share the processors of one computer, so \
+the times on your machines will differ. Each cell shows the median, with the lowest and highest \
+values in brackets. `make bench` generates this page, and [a JSON file with every \
+value](bench.json).
 
 ```console
 sudo make bench                                # everything, in about 40 minutes
 sudo make bench PARTS=waits DELAY=50 ROUNDS=3  # one table; other parts: memory, rest, thousand
 ```
 
-In the first tables, four machines without Docker become three managers and a worker, with \
-packages from a local mirror. The script uses `ssh` in parallel, and the playbook has eight tasks. \
-Both make a bare Swarm, without Consul, a firewall or backups. The delay lies only between the \
-laptop and the machines, and one server already has Consul's image. No services run, and each \
-short command is typed five times. Processor time is that of the laptop and all machines together.
+In the first two sections, four machines without Docker become three managers and a worker, using \
+packages from a local mirror. nodeagent is compared with a script that runs `ssh` in parallel, and \
+with an Ansible playbook of eight tasks. Both of these create a bare Swarm, without Consul, a \
+firewall or backups.
+
+The network delay applies only between the machines and the computer that runs the commands. One \
+server already has Consul's image. No services are running, and each short command is run five \
+times. Processor time is the total for that computer and all machines.
 """
 
 

@@ -19,13 +19,13 @@ PAGE = cluster.PROJECT / "docs/tested-versions.md"
 IS_WRITING = os.environ.get("NODEAGENT_TRIED") == "write"  # as in `make tried`
 HEAD = (
     "# Tested versions\n\n"
-    "The table shows with which distributions and which versions of Docker and Consul nodeagent "
-    "has been tested, and when. In each test, a new machine became a ready node from its user-data "
-    "alone. It then went through a change of Docker's options and a reboot.\n"
+    "The table shows which distributions and which versions of Docker and Consul nodeagent has "
+    "been tested with, and when. In each test, a new machine became a ready node from its "
+    "user-data alone, and then went through a change of Docker's options and a reboot.\n"
 )
 TAIL = (
-    "`make tried` runs the tests and writes this page. [tried.json](tried.json) also has the "
-    "commit that was tested."
+    "`make tried` runs the tests and generates this page. [tried.json](tried.json) also records "
+    "the commit that was tested."
 )
 
 #: By distribution and Engine, then by Consul's version: the day, a space, and the commit.
@@ -64,7 +64,8 @@ def page(table: Table) -> str:
         lines.append(f"| {distribution} | {engine} | {' | '.join(cells)} |")
     newest = NEW_CONSUL_IMAGE.partition(":")[2]
     if newest not in consuls:
-        lines.append(f"\nNew clusters get Consul {newest}, which has not been tested.")
+        why = "[why](faq.md#why-has-the-default-consul-version-not-been-tested)"
+        lines.append(f"\nNew clusters run Consul {newest}, which has not been tested ({why}).")
     if not any(row.startswith("Ubuntu") for row in table):
         lines.append("\nUbuntu 22.04 and newer meet the requirements, but have not been tested.")
     return "\n".join([*lines, "", TAIL]) + "\n"
