@@ -1,1 +1,1 @@
-"""The third program: what runs on the owner's computer, and reaches the machines over SSH."""
+"""The commands that run on the user's computer and manage a whole cluster over SSH."""

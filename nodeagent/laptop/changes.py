@@ -39,7 +39,7 @@ class _JsonNode:
 
 
 def since_option(since: float | None) -> list[str]:
-    """Return the option for a time in s since 1970, which `changes` and journalctl both take."""
+    """Return `--since` for a Unix time, in a form that `changes` and journalctl both accept."""
     return [] if since is None else [f"--since=@{int(since)}"]
 
 

@@ -1,7 +1,7 @@
-"""`diagnose` and `changes` for a whole cluster: runs them on all nodes, and combines the reports.
+"""`diagnose` for a whole cluster: runs it on all nodes, and combines their reports.
 
-The nodes' reports are fetched first. A worker's is reduced to what a worker may advise. They are
-then combined into one verdict, which is formatted for a terminal or as JSON.
+The reports are fetched first, and a worker's report is reduced to the advice that a worker may
+give. They are then combined into one verdict, which is formatted for a terminal or as JSON.
 """
 
 from __future__ import annotations
@@ -66,8 +66,6 @@ from nodeagent.shared.reports.diagnose_report import (
     select_results,
 )
 
-# -- Runs `diagnose` on a cluster's machines, and reads their reports.
-
 TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
 _UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}
 # Release 0.2.0 names a service only in the cause (its nodeagent/diagnose/use/checks.py).
@@ -85,13 +83,13 @@ class NodeReport:
     services: ServiceList = ServiceList()
 
     def about(self, word: str) -> ServiceVerdict:
-        """Return what the node says about a service or stack; raises as `judge_service`."""
+        """Return the node's verdict on a service or stack; raises as `judge_service` does."""
         return judge_service(self.verdict, self.services, word)
 
 
 @frozen_dataclass
 class ClusterReports:
-    """All that the machines have answered."""
+    """Each machine's report, or the error that prevented it."""
 
     by_machine: dict[Target, NodeReport | HostError]  # servers first
     state: ClusterStatus  # without nodes if no machine's Consul answers
@@ -99,12 +97,12 @@ class ClusterReports:
 
     @property
     def answers(self) -> dict[Target, NodeReport]:
-        """The reports of the machines that have given one."""
+        """The reports, without the errors."""
         return {key: each for key, each in self.by_machine.items() if isinstance(each, NodeReport)}
 
     @property
     def manager(self) -> Target | None:
-        """The first node that has judged all services itself, so that no worker's word counts."""
+        """The first manager that has judged all services. Its verdict overrides the workers'."""
         return next((key for key, each in self.answers.items() if each.services.is_manager), None)
 
 
@@ -154,9 +152,10 @@ def diagnose_all(cluster: RemoteCluster, *, options: Sequence[str]) -> ClusterRe
 def with_servers_advice(
     cluster: RemoteCluster, reports: ClusterReports, word: str
 ) -> ClusterReports:
-    """Have a server ask about a service or stack, where it can add to what the nodes have said.
+    """Run `diagnose` for a service or stack on a server, if that can add to the reports.
 
-    It passes on the fixes of a worker that it can check, and asks a peer's node what listens there.
+    The server passes on the workers' fixes that it can verify, and asks the node of a peer service
+    what is listening there.
     """
     answers, server = reports.answers, reports.manager
     if server is None:
@@ -176,7 +175,7 @@ def with_servers_advice(
 
 
 def parse_report_of(machine: Target, data: Any) -> NodeReport:
-    """Return as much of a report as counts for the machine's role; raises as `_parse_report`."""
+    """Parse a report, and limit it if it is from a worker; raises ValueError."""
     report = _parse_report(data)
     if machine.role == "server":
         return report
@@ -184,7 +183,7 @@ def parse_report_of(machine: Target, data: Any) -> NodeReport:
 
 
 def _parse_report(data: Any) -> NodeReport:
-    """Reverse `report.as_json`; raises ValueError for anything else."""
+    """Parse the output of `diagnose --json`; raises ValueError for anything else."""
     report = json_records.from_json(_JsonReport, data)
     results = tuple(_to_result(entry, report.verdict) for entry in report.checks)
     verdict = Verdict(results, report.verdict.waits_for, report.verdict.outcome == "converging")
@@ -199,7 +198,7 @@ def _service_of(entry: _JsonResult) -> str:
 
 
 def _risk_of(entry: _JsonResult) -> Risk:
-    """Release 0.2.0 calls each fix `safe` whose risk nobody has stated."""
+    """Return the fix's risk. Release 0.2.0 reports `safe` when the risk was never stated."""
     if entry.service is None and entry.risk == "safe":
         return "unknown"
     return next((risk for risk in RISK_SENTENCES if risk == entry.risk), "unknown")
@@ -226,10 +225,7 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
     return Result(check, entry.status, finding, entry.reason)
 
 
-# -- Reduces a worker's report of `diagnose` to what a worker may advise: commands for itself.
-#
-# Root on a worker can print any report. All commands that remain are shown under that worker's name
-# and login, where they can do nothing that its root could not.
+# -- Limiting workers' reports
 
 
 _CHECK_ID = re.compile(r"[\w.-]+", re.ASCII)  # it becomes a word of `diagnose --explain`
@@ -242,6 +238,9 @@ _ELSEWHERE = re.compile(
 
 def _limit_to_worker(report: JsonObject, worker: str) -> JsonObject:
     """Return the report without commands for other machines, and without a manager's claims.
+
+    Root on a worker can print any report. The remaining commands are shown under that worker's name
+    and login, where they can do nothing that its root could not do already.
 
     `report` has the shape of docs/diagnose.schema.json. Raises ValueError for an invalid check id.
     """
@@ -259,7 +258,7 @@ def _limit_result(result: JsonObject, worker: str) -> JsonObject:
         return not _ELSEWHERE.search(line.removesuffix(f"  # on {short_hostname(worker)}"))
 
     limited = dict(result)
-    # A part of a fix would do something else than the whole.
+    # Drop the whole fix: running only part of it could have a different effect.
     if not all(map(is_own, result["fix"])):
         limited |= {"fix": [], "risk": "", "evidence": [*result["evidence"], LEFT_OUT]}
     if "look" in result:
@@ -267,19 +266,9 @@ def _limit_result(result: JsonObject, worker: str) -> JsonObject:
     return limited
 
 
-# -- Combines the reports of all nodes into one verdict, with causes before their effects.
-#
-# Each node has separated its own causes from their consequences. What remains is that nodes report
-# each other's faults. A finding is an effect of a fault on another node if all of this holds:
-#
-# - its check observes other nodes (OBSERVED_CHECKS);
-# - it is about that node;
-# - the fault there is in what the check observes, or has broken that by the node's own report.
-#
-# `Finding.nodes` says which nodes a finding is about. Only where that is empty, as from 0.2.0, is
-# its text searched for their names and addresses. This part is pure.
+# -- Combining the reports
 
-# Findings that are made on the owner's computer, and have no page.
+# These findings are made on the user's computer, and have no page in the manual.
 SSH_LOGIN = Check("ssh.login", "run", "the machine answers over SSH", lambda _facts: ())
 SSH_REPORT = Check("ssh.report", "run", "diagnose runs there", lambda _facts: ())
 COMING_UP = Check("", "run", "the node has come up", lambda _facts: ())
@@ -306,7 +295,7 @@ _SEVERITY_RANKS = {"fail": 0, "crash": 0, "warn": 1, "converging": 2, "info": 3}
 
 @dataclass(eq=False)
 class ClusterFinding:
-    """A finding, with all machines that have it. The evidence is that of the first one."""
+    """A finding, with all machines that report it. The evidence is from the first machine."""
 
     machines: list[Target]
     check: Check
@@ -324,12 +313,12 @@ class ClusterFinding:
 
     @property
     def is_from_server(self) -> bool:
-        """Whether a server has written it. A worker's is only that worker's word."""
+        """Whether a server reported it. A worker's finding is unverified."""
         return self.machines[0].role == "server"
 
     @property
     def names(self) -> list[str]:
-        """The nodes that have it; if a server says which nodes it is about, those."""
+        """The nodes that report it, or the nodes that it is about if a server specifies them."""
         if self.is_from_server and (self.is_service_failure or self.finding.nodes):
             return list(self.finding.nodes)
         return [machine.name for machine in self.machines]
@@ -342,7 +331,7 @@ class ClusterVerdict:
     reports: ClusterReports
     findings: list[ClusterFinding]  # the cause first; effects are only in their causes
     unlisted_nodes: list[ClusterMember]  # the cluster has them, but they were not examined
-    service: ServiceVerdict | None = None  # if one was asked about: by the node that knows most
+    service: ServiceVerdict | None = None  # if one was requested; from the best-informed node
 
     @property
     def root_cause(self) -> ClusterFinding | None:
@@ -350,7 +339,7 @@ class ClusterVerdict:
 
     @property
     def outcome(self) -> Outcome:
-        """As on a node, but one that is coming up hides no warning or unknown check of another."""
+        """The overall outcome. A starting node does not hide another's warning or unknown check."""
         statuses = {finding.status for finding in self.findings}
         if "fail" in statuses or "crash" in statuses:
             return "fail"
@@ -369,7 +358,10 @@ class ClusterVerdict:
 
 
 def judge_cluster(reports: ClusterReports, *, with_notes: bool) -> ClusterVerdict:
-    """Return the verdict. Without `with_notes`, it has only the notes that a node always shows."""
+    """Combine the nodes' reports into one verdict, with causes before their effects.
+
+    Without `with_notes`, the verdict contains only the notes that a node always shows.
+    """
     node_findings: list[ClusterFinding] = []
     for machine, report in reports.answers.items():
         node_findings += _node_findings(machine, report.verdict, with_notes=with_notes)
@@ -392,7 +384,7 @@ def judge_cluster(reports: ClusterReports, *, with_notes: bool) -> ClusterVerdic
 
 
 def judge_cluster_service(reports: ClusterReports, word: str) -> ClusterVerdict:
-    """Return the verdict on a service or stack; raises UsageError if the Swarm has none such."""
+    """Return the verdict on a service or stack; raises UsageError if it does not exist."""
     answers, manager = reports.answers, reports.manager
     if not answers:
         return judge_cluster(reports, with_notes=False)
@@ -420,10 +412,10 @@ def _concerns_service(finding: ClusterFinding, managers_verdict: Verdict) -> boo
 
 
 def _each_service_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
-    """Keep only one node's findings for each failing service: a server's, which are the newest.
+    """Keep one node's findings for each failing service, preferably a server's (the newest).
 
-    Those that name nodes are preferred, because release 0.2.0 names neither nodes nor causes. Of
-    workers, only the one on which the service fails knows details.
+    Findings that list nodes are preferred, because release 0.2.0 lists neither nodes nor causes.
+    Among workers, only the worker on which the service fails knows the details.
     """
     failures = [each for each in findings if each.is_service_failure]
     reporters: dict[str, list[Target]] = {}
@@ -442,7 +434,7 @@ def _reporter_rank(each: ClusterFinding) -> tuple[bool, bool, bool]:
 
 
 def _each_drained_node_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
-    """Keep one finding for a node that all others report too: a server's, with the worst status."""
+    """Keep one finding about a node that all nodes report: a server's, with the worst status."""
     about_nodes = [each for each in findings if each.finding.nodes and not each.finding.service]
     kept: dict[tuple[str, ...], ClusterFinding] = {}
     for each in sorted(about_nodes, key=lambda each: (not each.is_from_server, _rank(each))):
@@ -504,7 +496,7 @@ def _merge_equal(findings: Iterable[ClusterFinding]) -> list[ClusterFinding]:
 def _ssh_findings(
     reports: ClusterReports, findings: Sequence[ClusterFinding]
 ) -> list[ClusterFinding]:
-    """Return the findings for the machines that have given no report."""
+    """Return findings for the machines that returned no report."""
     errors = {
         machine: error
         for machine, error in reports.by_machine.items()
@@ -559,7 +551,7 @@ def _error_evidence(machine: Target, error: HostError) -> str:
 
 
 def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: ClusterStatus) -> bool:
-    """Whether other nodes miss a machine. Consul's state alone is stale without a leader."""
+    """Whether other nodes report a machine as missing. Without a leader, Consul may be stale."""
     node = state.node_of(machine)
     if node is not None and node.state == "missing":
         return True
@@ -568,7 +560,11 @@ def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: Clust
 
 
 def _observes(finding: ClusterFinding, machine: Target, state: ClusterStatus) -> bool:
-    """Whether this is another node's finding about that machine."""
+    """Whether this is another node's finding about the machine.
+
+    `Finding.nodes` lists the nodes that a finding is about. Only if it is empty, as in release
+    0.2.0, is the finding's text searched for the machine's names and addresses.
+    """
     if finding.check.id not in OBSERVED_CHECKS or finding.status == "info":
         return False
     if finding.machines == [machine] and not finding.is_service_failure:
@@ -589,7 +585,15 @@ def _observes(finding: ClusterFinding, machine: Target, state: ClusterStatus) ->
 def _without_effects(
     findings: Sequence[ClusterFinding], state: ClusterStatus
 ) -> list[ClusterFinding]:
-    """Move each effect into the first finding that can have caused it, and return the rest."""
+    """Attach each effect to the first finding that can have caused it, and return the rest.
+
+    Each node has already separated its own causes from their consequences, but nodes also report
+    each other's faults. A finding is an effect of a fault on another node if all of these are true:
+
+    - its check observes other nodes (OBSERVED_CHECKS);
+    - it is about that node;
+    - the fault is in something that the check observes, or has broken it according to that node.
+    """
     remaining = list(findings)
     for cause in sorted(findings, key=lambda each: (_is_indirect(each), _rank(each))):
         if cause not in remaining:
@@ -600,15 +604,15 @@ def _without_effects(
 
 
 def _is_indirect(finding: ClusterFinding) -> bool:
-    """Whether its node may itself suffer from another one: it is coming up, or misses others."""
+    """Whether another node may be its cause: its node is starting, or cannot reach others."""
     return finding.status == "converging" or finding.check.id in OBSERVED_CHECKS
 
 
 def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterStatus) -> bool:
     """Whether `other` is an effect of `cause`.
 
-    Nodes that cannot reach each other all fail, and name each other. None of them is the cause, so
-    such a failure explains only warnings: a node that is cut off, and the others that miss it.
+    Nodes that cannot reach each other all fail, and report each other. None of these failures is
+    the cause, so such a failure explains only warnings, as when other nodes miss an isolated node.
     """
     if cause.status not in ("fail", "converging") or cause.is_service_failure:
         return False
@@ -626,7 +630,7 @@ def _rank(finding: ClusterFinding) -> tuple[int, bool, int]:
     return severity, not finding.effects, finding.layer_rank
 
 
-# -- Formats the verdict on a whole cluster in one line, for a terminal or as JSON.
+# -- Text and JSON output
 
 MAX_NAMES = 5  # of nodes in one list, without --all
 MAX_EFFECTS = 6  # of one cause, without --all

@@ -1,7 +1,7 @@
-"""Asks, from the owner's computer, whether nodes may be disrupted.
+"""Checks from the user's computer whether nodes may be drained, restarted or removed now.
 
-It collects what Docker and Consul themselves say, and decides here with the agent's own rule. So
-it protects nodes of every release.
+It reads the state directly from Docker and Consul, and applies the agent's rule
+(`shared/disruption.py`) locally. It therefore protects nodes of every release.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 
 @frozen_dataclass
 class ServersReport(node_state.SwarmReport):
-    """What one server says. A part is empty if its daemon is down, or has no leader."""
+    """One server's view of the cluster. A part is empty if its daemon is down or has no leader."""
 
     peers: str = ""  # the output of `consul operator raft list-peers`
     members: str = ""  # of `consul members`
@@ -52,7 +52,8 @@ def check(
 ) -> None:
     """Raise RefusedError, with the fix, if one of these disruptions must not happen now.
 
-    Each is judged alone, so ask again before each. Raises HostError if no server can be asked.
+    Each disruption is judged on its own, so call this again before each one. Raises HostError if no
+    server answers.
     """
     if not planned:
         return
@@ -111,7 +112,7 @@ def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> ServersRep
 
 
 def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode]) -> str:
-    """Return the name by which the cluster knows a machine, which may have another in the list."""
+    """Return a machine's name in the cluster, which may differ from its name in machines.txt."""
     addresses = {node.name: node.address for node in nodes if node.state == "ready"} | alive
     at_its_address = [name for name, address in addresses.items() if address == machine.address]
     listed_name = short_hostname(machine.name)
@@ -123,7 +124,7 @@ def read_storage(cluster: RemoteCluster, machine: Target) -> StorageReport:
 
 
 def _read_shared_storage(cluster: RemoteCluster, machine: Target) -> SharedStorage:
-    """If the machine cannot tell, all its data counts as local."""
+    """Return the machine's shared storage. If that is unknown, all its data counts as local."""
     try:
         report = read_storage(cluster, machine)
         return SharedStorage.find(report.mounts, report.volumes)

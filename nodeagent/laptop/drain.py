@@ -28,7 +28,7 @@ def drain_node(
     """
     server, state = find_server(cluster)
     listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
-    if listed and not (is_back or is_forced):  # a server of an earlier release would not ask
+    if listed and not (is_back or is_forced):  # a server of an earlier release would not check
         disruption.check(cluster, [(listed[0], "drain")], is_forced=False)
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:
@@ -44,7 +44,7 @@ def drain_node(
 def _node_name(
     cluster: RemoteCluster, state: ClusterStatus, name: str, *, may_be_gone: bool
 ) -> str:
-    """Return the name by which the cluster knows a machine, which may have another in the list."""
+    """Return a machine's name in the cluster, which may differ from its name in machines.txt."""
     node_name = short_hostname(name)
     for machine in cluster.machines:
         node = state.node_of(machine)

@@ -1,4 +1,4 @@
-"""Tells whether a cluster's traffic is to be encrypted, and waits until it has switched."""
+"""Reads whether a cluster's traffic should be encrypted, and waits for a change to take effect."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def is_in_settings(directory: ClusterDirectory) -> bool:
 
 
 def is_on(cluster: RemoteCluster) -> bool:
-    """Whether the switch to encryption has ended, as a server sees it."""
+    """Whether encryption is fully enabled, according to a server."""
     return find_server(cluster)[1].encryption == "on"
 
 
 def check_is_off(directory: ClusterDirectory) -> None:
-    """Refuse to take the tunnel from the nodes of a Swarm that stays, one after the other."""
+    """Refuse if encryption is on: removing the tunnel node by node would partition the Swarm."""
     if is_in_settings(directory):
         raise RefusedError(
             "the Swarm's nodes would not reach each other meanwhile: first set network.encryption "
@@ -28,5 +28,5 @@ def check_is_off(directory: ClusterDirectory) -> None:
 
 
 def wait_until_switched(cluster: RemoteCluster) -> int:
-    """Print how the switch has ended, and return the exit code for that."""
+    """Wait until encryption is turned on or off, print the result, and return the exit code."""
     return relay_command(cluster, find_server(cluster)[0], "wait-for-encryption")

@@ -1,4 +1,4 @@
-"""Reads the heartbeat's address from the cluster's directory, and gives it to the servers."""
+"""Reads the heartbeat URL from the cluster directory, and stores it in the cluster."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import document
 from nodeagent.spec.keys import Cluster
 
-# $1 is the prefix of the heartbeat's keys, and $2 the key of the address or "". Without the record
-# of the last check, the next one is due at once.
+# $1 is the prefix of the heartbeat's keys, and $2 is the key for the URL, or "". Deleting the
+# record of the last check makes the next check due immediately.
 STORE_SCRIPT = f"""set -e
 {paths.LAUNCHER} consul kv delete -recurse "$1"
 [ -z "$2" ] || {paths.LAUNCHER} consul kv put "$2" -
@@ -26,9 +26,9 @@ STORE_SCRIPT = f"""set -e
 
 
 def read_url(directory: ClusterDirectory) -> Secret | None:
-    """Return the address; "" turns the heartbeat off. A clone from git lacks the file: None.
+    """Return the URL; "" turns the heartbeat off. Raises SpecError.
 
-    Raises SpecError.
+    Returns None if the file does not exist, as in a fresh git clone.
     """
     file = directory.path / HEARTBEAT_FILE_NAME
     if not directory.files.exists(file):
@@ -50,7 +50,7 @@ def push_url(
     *,
     is_plan: bool = False,
 ) -> bool:
-    """Store the address unless the cluster has it; return whether it is new. Raises HostError."""
+    """Store the URL if it has changed, and return whether it has. Raises HostError."""
     if url is None:
         return False
     keys, text = KvKeys(cluster.key_prefix), url.reveal()

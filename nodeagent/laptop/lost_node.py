@@ -19,13 +19,13 @@ from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.volume_locations import Locations
 
-DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm each miss a machine within about half a minute
+DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm notice a lost machine in about half a minute
 POLL_S = 3.0
 
 
 @frozen_dataclass
 class LostNode:
-    """What the servers say of the node with one name."""
+    """What the servers report about the node with this name."""
 
     name: str
     has_quorum: bool  # without one, their answer may be stale
@@ -73,7 +73,7 @@ def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
 
 
 def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
-    """Wait until the cluster misses this node; raises RefusedError if it does not, or HostError."""
+    """Wait until the cluster reports this node as down; raises RefusedError or HostError."""
     is_announced = False
     for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=DOWN_TIMEOUT_S):
         node = ask_about_lost_node(cluster, name)

@@ -1,8 +1,9 @@
 """Takes one node out of service and brings it back, for `push`, `reboot` and `remove`.
 
-`Maintenance.run` has the sequence. It holds the cluster's maintenance lock
+`Maintenance.run` implements the sequence. It holds the cluster's maintenance lock
 (shared/maintenance_lock.py), and keeps it if the node or the services do not come back. The next
-command then takes it over: it has the servers' `flock`, so the earlier one has ended.
+command can safely take that lock over: it holds the `flock` on the servers, so the earlier command
+must have exited.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ SETTLE_S = 60.0  # for the other servers to notice that one has returned
 LOCK_TTL_S = 1800  # it is renewed at each step; Consul may wait twice as long
 RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
 
-# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the owner has
-# asked for is not ours to end, and only Consul's own word shows that there is none.
+# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the user
+# requested must not be ended by us, and only Consul's "No key exists" proves that there is none.
 DRAIN_SCRIPT = f"""set -eu
 umask 077
 mkdir -p {paths.PUSH}
@@ -65,8 +66,9 @@ if [ -e {paths.PUSH_DRAINED} ]; then
     rm {paths.PUSH_DRAINED}
 fi
 """
-# An agent of an earlier release waits for the lock even if it is held for its own node, and says so
-# in these words. The script does what it waits to do. $1 is "once" if its spec allows a reboot.
+# An agent of an earlier release waits for the lock even if it is held for its own node, and reports
+# that in these words. The script performs the pending restart for it. $1 is "once" if the node's
+# spec allows a reboot.
 LEGACY_WAIT = "another node to restart its Engine"
 LEGACY_RESTART_SCRIPT = f"""
 if [ "$1" = once ] && [ "$(cat {paths.KERNEL_REBOOT})" = "$(cat {paths.BOOT_ID})" ]; then
@@ -78,7 +80,7 @@ exec systemctl restart --no-block {paths.ENGINE_UNIT}
 
 @frozen_dataclass
 class Outage:
-    """What is to happen to one node. After a failed drain, only an `attempt` goes on."""
+    """A planned outage of one node. With `drain="attempt"`, a failed drain does not stop it."""
 
     machine: Target
     state: NodeState
@@ -93,7 +95,7 @@ class Outage:
 
 @frozen_dataclass
 class _AwaitedServices:
-    """`KvKeys.awaited_services`: the ids of those that ran before this node was taken out."""
+    """`KvKeys.awaited_services`: the services that were running before the node's outage."""
 
     node: str
     ids: tuple[str, ...]
@@ -136,8 +138,8 @@ class Maintenance:
     ) -> None:
         """Check, drain, check again, act, wait for the services, and release the lock.
 
-        `prepare` runs before the drain. `act` returns when the node is ready again, or has left.
-        Raises ServicesDown if only the services are missing.
+        `prepare` runs before the drain. `act` must return when the node is ready again, or has left
+        the cluster. Raises ServicesDown if the node is fine but the services are not up.
         """
         is_leaving = "leave" in outage.disruptions
         context = f"{outage.machine.name} {'is removed' if is_leaving else 'is back'}"
@@ -152,16 +154,17 @@ class Maintenance:
             self._drain(outage)
             self._confirm_lock(outage)
             self._check(outage)
-            # It has acted once `act` has used `call`, which `leave` and a mere wait do not.
+            # The phase becomes "acted" when `act` uses `call`. Leaving and mere waiting do not use
+            # it.
             self._phase = "acted" if is_leaving or not outage.disruptions else "acting"
             act()
-            if not is_leaving:  # else it cannot be brought back for a service that needs it
+            if not is_leaving:  # a removed node cannot be brought back for a service
                 self._undrain(outage.machine)
                 self.services.wait(awaited, context, self.timeout_s, self.timeout_s)
             self._record_awaited(outage, ())
             self._release()
         except ServicesDown:
-            if self.command != "push":  # which may go on with a rollback
+            if self.command != "push":  # which may continue with a rollback
                 self._report_kept_lock(outage.machine, may_be_drained=False)
             raise
         except (NodeagentError, OSError, KeyboardInterrupt) as error:
@@ -171,7 +174,7 @@ class Maintenance:
             self.services.wait(awaited, context, self.timeout_s)
 
     def forget(self, node: str) -> None:
-        """Release a lock that an earlier command has kept for a node that is gone by now."""
+        """Release a lock that an earlier command kept for a node that has since been removed."""
         self.consul.patience_s = 0
         with contextlib.suppress(HostError):  # it expires in any case
             lock = MaintenanceLock.among(self.keys, self.consul.get(self.keys.restart_lock))
@@ -193,7 +196,7 @@ class Maintenance:
     def call(
         self, machine: Target, script: str, *arguments: str, stdin: bytes = b""
     ) -> RemoteResult:
-        """Run a script that changes a machine, if no other command has had the servers since."""
+        """Run a script that changes a machine, after confirming that we still hold the lock."""
         self.lock.confirm()
         if self._phase == "acting":
             self._phase = "acted"
@@ -201,10 +204,10 @@ class Maintenance:
             machine.ssh, script, *arguments, stdin=stdin, timeout_s=SCRIPT_TIMEOUT_S
         )
 
-    # -- the lock
+    # -- The maintenance lock
 
     def _take_lock(self, outage: Outage) -> tuple[str, ...]:
-        """Wait for the lock; return the services that an earlier command has left to wait for."""
+        """Wait for the lock; return the services that an earlier command was still waiting for."""
         keys, shown = self.keys, None
         for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
             try:
@@ -238,7 +241,7 @@ class Maintenance:
         )
 
     def _has_to_wait(self, outage: Outage, holder: Holder) -> bool:
-        """A node whose own restart or update is stuck may need this very command."""
+        """Whether to wait for a holder. A node with a stuck restart or update may need our fix."""
         if holder.purpose != UPDATE:
             return not holder.is_command and holder.node != outage.node
         specs = [parse_or_none(self.states[each].spec) for each in self._servers]
@@ -246,7 +249,7 @@ class Maintenance:
         return has_updates and not (holder.node == outage.node and holder.details)
 
     def _check_earlier_node(self, outage: Outage, lock: MaintenanceLock) -> None:
-        """Refuse to take a second node out, while an earlier command has left one out."""
+        """Refuse to take a node out of service while an earlier command has left another out."""
         is_out = outage.state.is_drained_by_push
         holder = next((each for each in lock.holders if each.is_command), None)
         if holder is None or holder.node == outage.node or is_out or self.is_forced:
@@ -263,7 +266,7 @@ class Maintenance:
         raise RefusedError(f"{holder}, which has not finished: add --force, or first run {command}")
 
     def _earlier_services(self, outage: Outage, text: str) -> tuple[str, ...]:
-        """Return those that this node has yet to bring back; wait here for those of another."""
+        """Return the recorded services if the record is for this node; otherwise wait for them."""
         record = json_records.parse(_AwaitedServices, text)
         now = self.cluster.clock.now()
         if record is None or self.is_forced or now - record.at > RECORD_LIFETIME_S:
@@ -284,7 +287,7 @@ class Maintenance:
         session = self.consul.create_session(key, LOCK_TTL_S)
         value = f"{outage.node} {self.command} {self.lock.owner}"
         ops = [*lock.unchanged, Op("delete", key), Op("lock", key, value, session=session)]
-        if slot.index:  # a server of an earlier release checks only this key, as it gives the slot
+        if slot.index:  # a server of an earlier release checks only this key to assign the slot
             changed = slot.value.rstrip() if slot.value.endswith(" ") else f"{slot.value} "
             ops.append(Op("set", self.keys.update_slot, changed))
         self._session = session  # first, so that an interruption releases it
@@ -315,14 +318,14 @@ class Maintenance:
             self.consul.destroy_session(self._session)
         self._session = ""
 
-    # -- the node
+    # -- Checks and drains
 
     def _check(self, outage: Outage) -> None:
         planned = [(outage.machine, each) for each in outage.disruptions]
         disruption.check(self.cluster, planned, is_forced=self.is_forced)
 
     def _wait_until_allowed(self, outage: Outage) -> None:
-        """Raises RefusedError if a quorum or data stays at risk."""
+        """Wait until the outage endangers neither a quorum nor data; raises RefusedError."""
         for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
             try:
                 self._check(outage)
@@ -354,7 +357,7 @@ class Maintenance:
             raise HostError("end the drain of", machine.name, failure_cause(result))
 
     def _clean_up_after_error(self, outage: Outage, error: BaseException) -> None:
-        """End the drain and release the lock, unless the node may be on its way down, or broken."""
+        """End the drain and release the lock, unless the node may be shutting down or broken."""
         machine, has_acted = outage.machine, self._phase == "acted"
         if not self._session and not self._is_leaderless:
             return

@@ -1,7 +1,7 @@
 """Reboots a cluster's nodes one at a time: workers first, and the Swarm's leader last.
 
-Each node goes through the sequence of `maintenance.py`. Consul has the nodes that are left, so the
-same command continues after an interruption.
+Each node goes through the sequence in `maintenance.py`. The remaining nodes are recorded in Consul,
+so running the command again resumes it after an interruption.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from nodeagent.machine.model import ABSENT, Op
 REBOOT_SCRIPT = "systemctl reboot --no-block"
 BOOT_ID_SCRIPT = f"cat {paths.BOOT_ID}"
 POLL_S = 6.0  # `ufw limit ssh` refuses the sixth connection in 30 s
-USUAL_BOOT_S = 60.0  # until then, a login that fails is not worth a line
+USUAL_BOOT_S = 60.0  # failed logins are not reported before this time
 
 
 @frozen_dataclass(kw_only=True)
@@ -38,7 +38,7 @@ class RebootRequest:
     names: tuple[str, ...]  # none: all nodes
     is_plan: bool
     is_forced: bool
-    timeout_s: float  # for each node to boot, as much to be ready, and as much for the services
+    timeout_s: float  # applies separately to each node's boot, its readiness, and the services
     confirm: Callable[[str], None]
 
 
@@ -52,10 +52,10 @@ class _Reboots:
 
 
 def run(cluster: RemoteCluster, request: RebootRequest) -> Exit:
-    """Return when all these nodes are ready after their reboots.
+    """Reboot the nodes, and wait until all are ready.
 
-    Raises RefusedError before the first change if one of them must not be rebooted, and later
-    where one does not come back. No further node is rebooted then.
+    Raises RefusedError before the first change if a node must not be rebooted, and later if a node
+    does not come back. No further node is rebooted in that case.
     """
     machines = list(dict.fromkeys(map(cluster.machine, request.names))) or list(cluster.machines)
     with hold_lock(cluster, is_plan=request.is_plan) as lock:
@@ -86,7 +86,7 @@ def run(cluster: RemoteCluster, request: RebootRequest) -> Exit:
 
 
 def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Target, NodeState]:
-    """Read them and the servers; raises RefusedError for one that would not come back by itself."""
+    """Read these nodes and the servers; raises RefusedError if a node would not come back."""
     answers = node_state.read_states(cluster, list(dict.fromkeys([*machines, *cluster.servers])))
     for machine in machines:
         state = answers[machine]
@@ -105,7 +105,7 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
 
 
 def _begin_or_continue(maintenance: Maintenance, machines: Sequence[Target]) -> _Reboots:
-    """Raises RefusedError if an unfinished reboot was for other nodes."""
+    """Return a new or an unfinished record; raises RefusedError if that is for other nodes."""
     cluster, key = maintenance.cluster, maintenance.keys.unfinished_reboot
     earlier = json_records.parse(_Reboots, maintenance.consul.get(key).get(key, ABSENT).value)
     names, now = {machine.name for machine in machines}, cluster.clock.now()
@@ -126,7 +126,7 @@ def _begin_or_continue(maintenance: Maintenance, machines: Sequence[Target]) -> 
 def _plan(
     maintenance: Maintenance, machines: Sequence[Target], reboots: _Reboots, *, has_peers: bool
 ) -> list[Outage]:
-    """Return the outages in their order. A node that has booted since is only waited for."""
+    """Return the outages in order. A node that has already rebooted is only waited for."""
     outages = []
     for machine in machines:
         state = maintenance.states[machine]

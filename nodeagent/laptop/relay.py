@@ -1,4 +1,4 @@
-"""Runs a verb for one node on a cluster's machines, and passes on its output and exit code."""
+"""Runs a single-node command on a cluster's machines, and passes on its output and exit code."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ trap '$there rm -rf "$directory"' EXIT; trap 'exit 1' HUP INT PIPE TERM
 
 
 def _print_output(data: bytes) -> None:
-    """Write to standard output; only a terminal gets text without control characters."""
+    """Write to standard output; control characters are removed only for a terminal."""
     if sys.stdout.isatty():
         sys.stdout.write(data.decode("utf-8", "replace"))
     else:
@@ -49,7 +49,7 @@ def run_on(
     script: str = RUN_WITH_COLUMNS,
     write: Callable[[bytes], object] = _print_output,
 ) -> int:
-    """Pass on the verb's output as it comes, and return its exit code; raises HostError.
+    """Stream the command's output, and return its exit code; raises HostError.
 
     The output goes through this process, because ssh's exit code does not show a failed write.
     """
@@ -76,11 +76,14 @@ def run_on_each(
     return exit_code
 
 
-# -- Runs Consul's command, with the files that it names on this computer.
+# -- The `consul` command
 
 
 def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> int:
-    """Return Consul's exit code. A file that Consul reads is sent as its standard input."""
+    """Run `consul` on a machine with files from this computer, and return its exit code.
+
+    A file that Consul reads is sent as its standard input.
+    """
     command = ["consul", *words]
     files = {}  # by their position in the command
     if re.match("snapshot [a-z]+ ", " ".join(words)) and not words[-1].startswith("-"):
@@ -105,7 +108,7 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
 
 
 def _save_snapshot(cluster: RemoteCluster, machine: Target, words: list[str], file: Path) -> int:
-    """Write the file with mode 600, since it has the cluster's tokens; the node keeps no copy."""
+    """Save a snapshot with mode 600, because it contains tokens. The node keeps no copy."""
     exit_code = 0
 
     def write(output: IO[bytes]) -> None:

@@ -1,7 +1,7 @@
-"""Takes one machine out of its cluster, and nodeagent off it (`nodeagent remove`).
+"""Removes a machine from its cluster, and uninstalls nodeagent from it (`nodeagent remove`).
 
-The machine runs `nodeagent leave` and `nodeagent reset` itself. Both commands continue after an
-interruption, and the directory's list is changed last, so this does too.
+The machine runs `nodeagent leave` and `nodeagent reset` itself. Both can be resumed after an
+interruption, and machines.txt is changed last, so `remove` can be resumed too.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import keys_of
 
-# Of a node that is not listed. After a restore, its checks pass for another half minute.
+# For a node that is not listed. After a restore, its checks keep passing for half a minute.
 REMOVAL_TIMEOUT_S = 180.0
 
 
@@ -44,21 +44,21 @@ class RemoveRequest:
     name: str
     is_destroyed: bool = False
     is_plan: bool = False
-    is_forced: bool = False  # go on in spite of data on the node
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    is_forced: bool = False  # continue even if the node has data
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError if declined
 
 
 def run(pusher: Pusher, request: RemoveRequest) -> None:
-    """Do what `remove_machine` does, and say how that has ended."""
+    """Call `remove_machine`, and print the result."""
     remove_machine(pusher, request)
     pusher.cluster.say(PLAN_ENDING if request.is_plan else Done(f"{request.name} is removed."))
 
 
 def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:
-    """Take a machine out of its cluster, nodeagent off it, and it off the list.
+    """Remove a machine from its cluster and from machines.txt, and uninstall nodeagent from it.
 
-    `held` is the cluster's lock, if the caller has it. Raises RefusedError where the cluster or a
-    service would suffer, and HostError.
+    `held` is the cluster's lock, if the caller holds it. Raises RefusedError if the cluster or a
+    service would be harmed, and HostError.
     """
     cluster = pusher.cluster
     is_unlisted = request.is_destroyed and cluster.find_machine(request.name) is None
@@ -90,10 +90,10 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
 
 
 def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
-    """Have the servers remove a destroyed node that only the Swarm has, as after a restore.
+    """Ask the servers to remove a destroyed node that only the Swarm lists, as after a restore.
 
-    They get the record that `nodeagent leave` would have written there. They act on it only while
-    the node is gone, and only if that costs no quorum.
+    This writes the record that `nodeagent leave` would have written on the node. The servers act on
+    it only while the node is down, and only if the quorum is not at risk.
     """
     cluster = pusher.cluster
     with hold_lock(cluster, is_plan=request.is_plan) as lock:
@@ -221,14 +221,15 @@ class _Removal:
         return rollout
 
     def _is_server(self, machine: Target, join: tuple[str, ...]) -> bool:
-        """The list or `join` has to name it: root on a worker can write any role into its spec."""
+        """Whether it is a server. machines.txt or `join` must agree: a worker can fake its role."""
         is_named = machine.role == "server" or machine.address in join
         return is_named and (machine not in self.states or self.states[machine].is_server)
 
     def carry_out(self, rollout: Rollout | None) -> None:
         cluster = self.cluster
         if not self.request.is_destroyed:
-            # It refuses here if it would refuse later, and a fresh clone learns its cluster's keys.
+            # Fail early if the keys cannot be saved. This also gives a fresh clone its cluster's
+            # keys.
             server = self.pusher.running_servers(self.states)[0]
             save_keys(cluster, list(dict.fromkeys([server, self.machine])), self.pusher.pki)
         if rollout is not None:  # first, or the others would wait for a majority of the old number
@@ -256,7 +257,7 @@ class _Removal:
             raise services_down
 
     def _forget_host_key(self) -> None:
-        """The key stays if the machine has answered with it, or the cluster does not miss it."""
+        """Forget the host key, unless the machine has answered or the cluster still sees it."""
         with contextlib.suppress(HostError):
             if (
                 not self.has_answered
@@ -277,7 +278,7 @@ class _Removal:
         self._maintenance.run(outage, leave)
 
     def _undo(self, rollout: Rollout | None) -> None:
-        """After a refusal, raise `servers` again."""
+        """After a refusal, restore the previous value of `servers`."""
         cluster = self.cluster
         try:
             states = node_state.answered(node_state.read_states(cluster, cluster.machines))

@@ -1,9 +1,10 @@
-"""Puts a new machine in the place of a destroyed node of the same name (`nodeagent add --replace`).
+"""Replaces a destroyed node with a new machine of the same name (`nodeagent add --replace`).
 
-The old node is never taken off the list, so `servers` stays, and with the same address no other
-node gets a new spec. Only two things keep `add` from installing the new machine: the old one's SSH
-host key, and a worker's token. Both are given up here, once the cluster confirms that the node is
-down. That can be done twice, and `add` continues after an interruption, so this does too.
+The old node is never removed from machines.txt, so `servers` does not change, and if the address is
+the same, no other node needs a new spec. Only two things prevent `add` from installing the new
+machine: the old SSH host key, and a worker's token. Both are discarded here, once the cluster
+confirms that the node is down. That is idempotent, and `add` can be resumed after an interruption,
+so this command can be resumed too.
 """
 
 from __future__ import annotations
@@ -32,16 +33,16 @@ class ReplaceRequest:
     """The arguments of one `nodeagent add --replace`."""
 
     machine: Target  # the new one
-    # Does what `add` does, under this lock. It calls the function once all its checks have passed.
+    # Runs `add` under this lock. It calls the given function once all its checks have passed.
     add: Callable[[PushLock, Callable[[], None]], None]
     is_plan: bool = False
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError if declined
 
 
 def replace_machine(pusher: Pusher, request: ReplaceRequest) -> None:
-    """Make a new machine a node, in the place of the one with its name, listed or not.
+    """Install a new machine in place of the node with the same name, whether listed or not.
 
-    Raises RefusedError while the old one runs, and whatever `add` raises.
+    Raises RefusedError if the old node is still running, and whatever `add` raises.
     """
     cluster, new = pusher.cluster, request.machine
     old = cluster.find_machine(new.name)
@@ -56,7 +57,7 @@ def replace_machine(pusher: Pusher, request: ReplaceRequest) -> None:
 
 
 def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target) -> None:
-    """Raise unless the new machine can take the place of the old one, and of no other."""
+    """Raise unless the new machine can replace the old one, and clashes with no other machine."""
     machines_file = cluster.directory.machines_file
     for listed in cluster.machines:
         if listed != old and listed.login[1:] == new.login[1:]:
@@ -169,14 +170,14 @@ def _check_is_new(new: Target, facts: MachineFacts) -> None:
 
 
 def _release_name(cluster: RemoteCluster, server: Target, new: Target) -> None:
-    """Revoke the old worker's tokens, without which the servers admit no other of its name."""
+    """Revoke the old worker's tokens, so that the servers admit a new worker with its name."""
     if new.role != "worker":
         return
     name = short_hostname(new.name)
     try:
         run_command(cluster, server, "secrets", "forget", name)
     except RemoteCommandFailed as error:
-        if error.exit_code != Exit.USAGE:  # it has none any more, or the cluster has no security
+        if error.exit_code != Exit.USAGE:  # already revoked, or security is off
             raise
     else:
         cluster.say(f"{name}: the tokens of the old machine are revoked")

@@ -1,4 +1,4 @@
-"""Waits, from the owner's computer, until the services that ran before a change are up again."""
+"""Waits, from the user's computer, until the services that ran before a change are up again."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nodeagent.laptop.status import listed_servers
 from nodeagent.machine import polling
 from nodeagent.shared.service_state import ServiceState, SwarmListing, wait_until_up
 
-PATIENCE_S = 45.0  # for services that keep failing, where nothing is left that could help them
+PATIENCE_S = 45.0  # for services that keep failing, when no later step could fix them
 ELECTION_TIMEOUT_S = 120.0  # for a server to list the services again
 
 
@@ -72,7 +72,7 @@ class RemoteServices:
         timeout_s: float = PUSH_TIMEOUT_S,
         patience_s: float = PATIENCE_S,
     ) -> None:
-        """Return when these services, or all, are up; `context` begins the text of ServicesDown."""
+        """Wait until these services (None: all) are up; `context` begins the error message."""
         if ids is not None and not ids:
             return
         cluster, has_waited = self.cluster, False

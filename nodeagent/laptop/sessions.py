@@ -79,14 +79,14 @@ def run_in_task(
     )
 
 
-# -- Finds the task that a word of the command line means, on a machine that answers.
+# -- Choosing a task
 
 
 def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> ChosenTask:
-    """Return the first running task of a service whose machine answers, or the named task.
+    """Return the specified task, or the service's first running task on a reachable machine.
 
-    Raises UsageError for a word that means no service, or several, and RefusedError if no such
-    task can be reached.
+    Raises UsageError if `word` matches no service or several, and RefusedError if no matching task
+    can be reached.
     """
     _, listing = find_manager(cluster)
     service, tasks = _named_tasks(word, listing.services, _tasks(listing))
@@ -135,7 +135,7 @@ def _tasks(listing: SwarmListing) -> list[_Task]:
 def _named_tasks(
     word: str, services: Sequence[SwarmService], tasks: Sequence[_Task]
 ) -> tuple[SwarmService, list[_Task]]:
-    """Return the service that a word means, and those of its tasks that it means."""
+    """Return the service that `word` refers to, and its matching tasks."""
     name, _, slot = word.partition(".")
     matching = [each for each in services if each.name == name]
     matching = matching or [each for each in services if each.name == f"{each.stack}_{name}"]
@@ -155,7 +155,10 @@ def _named_tasks(
 
 
 def _reach(cluster: RemoteCluster, running: _Task) -> ChosenTask:
-    """Raises RefusedError. The Swarm calls a node ready for some seconds after it has stopped."""
+    """Log in to the task's machine; raises RefusedError if that fails.
+
+    The Swarm still lists a node as ready for some seconds after it has stopped.
+    """
     machine = cluster.machine_of(running.node)
     if machine is None:
         raise RefusedError(f"{cluster.directory.machines_file} lacks its node {running.node.name}")

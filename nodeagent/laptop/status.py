@@ -92,12 +92,12 @@ class ClusterStatus:
     maintenance: _MaintenanceState | None = None
 
     def node_of(self, machine: Target) -> ClusterMember | None:
-        """Return a listed machine's node. Its host name need not be its name in the list."""
+        """Return a listed machine's node. Its host name may differ from its listed name."""
         by_name = self._nodes_by_name.get(short_hostname(machine.name))
         return by_name or self._nodes_by_address.get(machine.address)
 
     def unlisted(self, machines: Iterable[Target]) -> list[ClusterMember]:
-        """Return the nodes that are none of these machines."""
+        """Return the nodes that are not among these machines."""
         listed = {self.node_of(machine) for machine in machines}
         return [node for node in self.nodes if node not in listed]
 
@@ -107,13 +107,13 @@ class ClusterStatus:
 
     @cached_property
     def _nodes_by_address(self) -> dict[str, ClusterMember]:
-        """A machine that was renamed is there twice for a while, once as missing."""
+        """A renamed machine appears twice for a while; the entry that is not missing wins."""
         missing_first = sorted(self.nodes, key=lambda node: node.state != "missing")
         return {node.address: node for node in missing_first}
 
 
 def ask_cluster_state(cluster: RemoteCluster, machine: Target) -> ClusterStatus:
-    """Return the cluster as a machine sees it; raises HostError also if its Consul is down."""
+    """Return the cluster as a machine sees it; raises HostError, including if Consul is down."""
     parse = partial(json_records.from_json, ClusterStatus)
     state = query_json(cluster, machine, ("status", "--cluster"), parse, timeout_s=TIMEOUT_S)
     if not state.nodes:
@@ -124,8 +124,8 @@ def ask_cluster_state(cluster: RemoteCluster, machine: Target) -> ClusterStatus:
 def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterStatus]:
     """Return a server to run a command on, and the cluster as it sees it.
 
-    Its Consul answers. It is paused only if no other one is ready, because a paused server refuses
-    to change anything. Raises NoMachineAnswers.
+    Consul answers on that server. A paused server refuses all changes, so it is returned only if no
+    other server is ready. Raises NoMachineAnswers.
     """
     ask = partial(ask_cluster_state, cluster)
     server, state = first_answer(ask, listed_servers(cluster))
@@ -137,7 +137,7 @@ def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterStatus]:
 
 
 def find_unlisted_nodes(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, str]:
-    """Return the role of each live node that the list lacks, by name, as far as servers know."""
+    """Return the role of each live node that is missing from machines.txt, by name."""
     for server in servers:
         with contextlib.suppress(HostError):
             unlisted = ask_cluster_state(cluster, server).unlisted(cluster.machines)
@@ -152,7 +152,7 @@ def describe_unlisted(cluster: RemoteCluster, names: Iterable[str], outcome: str
 
 
 def lacks_majority(machines: Iterable[Target], answering: Collection[Target]) -> bool:
-    """Whether the servers among these machines that answer are too few for a quorum."""
+    """Whether too few of the servers among `machines` are answering for a quorum."""
     servers = [machine for machine in machines if machine.role == "server"]
     return 2 * sum(server in answering for server in servers) <= len(servers)
 
@@ -170,7 +170,7 @@ def _has_state(state: ClusterStatus, machine: Target, state_name: str) -> bool:
 
 
 class ClusterStatusReader:
-    """Reads the status of all nodes again and again, from one machine as long as it answers."""
+    """Polls the status of all nodes, and keeps using the same machine as long as it answers."""
 
     def __init__(self, cluster: RemoteCluster) -> None:
         self._cluster = cluster
@@ -178,7 +178,7 @@ class ClusterStatusReader:
         self._error: NoMachineAnswers | None = None  # of the last `read`
 
     def read(self) -> JsonObject:
-        """Return the status as on a node: without nodes, and with the reason, if nobody answers."""
+        """Return the status in a node's format. If no machine answers, it has only the reason."""
         try:
             machine, state = first_answer(partial(ask_cluster_state, self._cluster), self._machines)
         except NoMachineAnswers as error:
@@ -243,8 +243,8 @@ class ClusterStatusReader:
 class NodeStatusReader:
     """Reads the status of one node.
 
-    If it `keeps_trying`, a machine that does not answer has no status: it may be rebooting.
-    Otherwise that is a HostError.
+    If the machine does not answer, `read` raises HostError. With `keeps_trying` it returns None
+    instead, because the machine may be rebooting.
     """
 
     def __init__(

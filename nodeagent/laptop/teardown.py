@@ -30,7 +30,7 @@ RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
 
 
 def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
-    """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
+    """Save these machines' keys in the cluster directory; raises RefusedError if that fails."""
     for notice in renewal.save_before_reset(cluster.directory, cluster.shell, machines, pki):
         cluster.say(notice)
 
@@ -44,7 +44,7 @@ def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
 
 
 def run_script(cluster: RemoteCluster, machine: Target, script: str, *arguments: str) -> None:
-    """Run a script; raises RefusedError if the owner has to act there, and else HostError."""
+    """Run a script; raises RefusedError if the user must act there, and otherwise HostError."""
     result = cluster.shell.call(machine.ssh, script, *arguments, timeout_s=SCRIPT_TIMEOUT_S)
     cause = failure_cause(result)
     if result.exit_code == Exit.BLOCKED:

@@ -1,7 +1,7 @@
-"""Takes nodeagent off the machines of a cluster (`nodeagent uninstall`).
+"""Uninstalls nodeagent from the machines of a cluster (`nodeagent uninstall`).
 
-Each machine runs `nodeagent leave` and `nodeagent reset` itself. Both commands continue after an
-interruption, so this does too.
+Each machine runs `nodeagent leave` and `nodeagent reset` itself. Both can be resumed after an
+interruption, so `uninstall` can be resumed too.
 """
 
 from __future__ import annotations
@@ -40,14 +40,12 @@ class UninstallRequest:
     left_out: Sequence[str] = ()  # names of nodes
     is_plan: bool = False
     is_confirmed: bool = False  # --yes
-    is_forced: bool = False  # go on in spite of data on a node
-    is_keyless: bool = (
-        False  # --without-keys: trust the list, although nothing identifies the cluster
-    )
+    is_forced: bool = False  # continue even if a node has data
+    is_keyless: bool = False  # --without-keys: trust machines.txt without any fingerprints
 
 
 def run(pusher: Pusher, request: UninstallRequest) -> Exit:
-    """Say what would be removed, ask, and remove it. A script without --yes gets only the plan."""
+    """Print the plan, ask for confirmation, and uninstall. Without --yes, scripts get the plan."""
     cluster = pusher.cluster
     directory = cluster.directory
     left_out = [cluster.machine(name) for name in request.left_out]
@@ -89,9 +87,10 @@ def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
 def describe_uninstall(
     cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_confirmed: bool
 ) -> list[str]:
-    """Return the paragraphs that say what `uninstall` removes from these nodes, and what stays.
+    """Return paragraphs that describe what `uninstall` removes from these nodes, and what stays.
 
-    `is_confirmed`: it begins at once, so it is too late for advice.
+    With `is_confirmed`, the removal starts immediately, so the advice to download a backup is
+    omitted.
     """
     names = ", ".join(machine.name for machine in states)
     name = cluster.directory.cluster_name()
@@ -134,7 +133,7 @@ def _adopted(states: Mapping[Target, NodeState]) -> list[Target]:
 
 
 def _joined_later(states: Mapping[Target, NodeState]) -> list[Target]:
-    """Return the nodes that have to leave an adopted Swarm, workers first; none if it is not."""
+    """Return the nodes that must leave an adopted Swarm, workers first; [] for other Swarms."""
     adopted = _adopted(states)
     later = [machine for machine in states if adopted and machine not in adopted]
     return sorted(later, key=lambda machine: machine.role == "server")
@@ -143,12 +142,12 @@ def _joined_later(states: Mapping[Target, NodeState]) -> list[Target]:
 def check(
     cluster: RemoteCluster, states: Mapping[Target, NodeState], request: UninstallRequest
 ) -> None:
-    """Raise RefusedError for what would stop `uninstall` halfway, or harm a Swarm that stays."""
+    """Raise RefusedError if `uninstall` would stop halfway, or harm a Swarm that keeps running."""
     directory = cluster.directory
     if directory.has_other_key():
         raise directory.other_key_error()
     adopted = _adopted(states)
-    # Earlier releases had only --force for this. It still counts where it can mean nothing else.
+    # Earlier releases used --force for this. It is still accepted where it is unambiguous.
     is_trusted = request.is_keyless or (request.is_forced and not adopted)
     if not (directory.fingerprints() or directory.has_security_off() or is_trusted):
         raise RefusedError(

@@ -41,7 +41,7 @@ class _JsonList:
 
 
 def read(cluster: RemoteCluster) -> UpdateList:
-    """Return what is due on all nodes; raises RefusedError if the spec asks for no updates."""
+    """Return the updates due on all nodes; raises RefusedError if the spec has no update window."""
     server, _ = find_server(cluster)
     parse = partial(json_records.from_json, _JsonList)
     try:
@@ -74,7 +74,7 @@ def _next_action(sentence: str, update_now_command: str) -> NextAction:
 
 
 def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
-    """Have all nodes updated one after another, without waiting for the window."""
+    """Request a rolling update of all nodes now, without waiting for the window."""
     server, _ = find_server(cluster)
     disruption.check(cluster, [(each, "drain") for each in cluster.machines], is_forced=is_forced)
     try:

@@ -1,10 +1,12 @@
-"""Generates user-data: one `#cloud-config` document that turns a new machine into a node.
+"""Generates user-data: a `#cloud-config` document that turns a new machine into a node.
 
-cloud-init writes its files to STAGE and runs SCRIPT at every boot until it has succeeded. That runs
-data/cloud-init/bootstrap.py, which gets the program as bootstrap.json says, and installs it with
-the node's spec and secrets. `nodeagent bootstrap` brings the same files over SSH.
+cloud-init writes its files to `paths.USER_DATA_FILES`, and runs SCRIPT at every boot until that
+succeeds. SCRIPT runs data/cloud-init/bootstrap.py, which fetches the program as specified in
+bootstrap.json, and installs it with the node's spec and secrets. `nodeagent bootstrap` copies the
+same files over SSH.
 
-All machines of one role have the same user-data; nothing in it names a machine.
+All machines of one role have the same user-data. It can be merged with the user's own user-data, so
+that cloud-init applies both.
 """
 
 from __future__ import annotations
@@ -89,7 +91,7 @@ exec sh {paths.CLOUD_INIT_SCRIPT}
 WAIT_FOR_LAST_SCRIPT = f"""\
 test -s {LAST_SCRIPT_PATH} && ! test -e {SCRIPTS_USER_SEMAPHORE} && exec sync
 """
-# The modules of cloud-init that our part needs, by the key that replaces the list which has them.
+# The cloud-init modules that our part needs, by the key with which a user can replace their list.
 _NEEDED_MODULES = {
     "cloud_init_modules": ("write_files",),
     "cloud_final_modules": ("scripts_per_boot", "scripts_user"),
@@ -125,8 +127,8 @@ def staged_files(
 ) -> tuple[StagedFile, ...]:
     """Return the files that make a machine a node of this role; the last is the script to run.
 
-    Raises SpecError when the cluster's file leaves out what the role needs, and UsageError when
-    secrets are missing or have no use.
+    Raises SpecError if the cluster file lacks a setting that the role needs, and UsageError if
+    secrets are missing, or are given although security is off.
     """
     if cluster.is_secured and secrets_json is None:
         raise UsageError(
@@ -181,7 +183,7 @@ def read_bootstrap_script() -> str:
 
 
 def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
-    """Return SCRIPT for a machine that has to knock at the servers; it has the gossip key in it."""
+    """Return SCRIPT with port knocking at the servers. The result contains the gossip key."""
     from nodeagent.machine.pki.local_pki import LocalPki
 
     pki = LocalPki()
@@ -200,9 +202,9 @@ def _staged_file(name: str, text: str, mode: int = 0o600) -> StagedFile:
 
 
 def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
-    """Return the user-data of any node of this role; if it holds secrets, keep it secret.
+    """Return the user-data for all nodes of this role. It may contain secrets.
 
-    Raises as `staged_files` does, and UsageError when the result is longer than a provider takes.
+    Raises as `staged_files` does, and UsageError if the result exceeds the providers' size limit.
     """
     entries = [
         {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
@@ -217,7 +219,7 @@ def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
 
 
 def _check_size(user_data: str, fix: str) -> None:
-    """Raise UsageError, with this fix, if the user-data is longer than a provider takes."""
+    """Raise UsageError, with this fix, if the user-data exceeds the providers' size limit."""
     size = len(user_data.encode())
     if size > MAX_BYTES:
         raise UsageError(
@@ -233,7 +235,7 @@ def _spec_for_role(cluster: Cluster, role: Role) -> Spec:
 
 @functools.lru_cache(maxsize=2)  # `bootstrap` checks the text of each role, and then reads it
 def parse_files(user_data: str) -> tuple[StagedFile, ...]:
-    """Return the files of `staged_files` in our user-data, also if the owner's was merged in.
+    """Return the files of `staged_files` in our user-data, even if the user's was merged in.
 
     Raises SpecError, LookupError, TypeError or ValueError for any other text.
     """
@@ -278,11 +280,8 @@ def _dump_yaml(config: object) -> str:
     return yaml.dump(config, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
 
-# -- The packages that a new machine installs with apt if it lacks them, such as Docker's.
-
-
 def _apt_packages(cluster: Cluster) -> dict[str, str]:
-    """Return the packages by their keys in bootstrap.json (data/cloud-init/bootstrap.py)."""
+    """Return the packages that a new machine installs if missing, by key in bootstrap.json."""
     packages = {"engine": ENGINE_PACKAGE}
     if cluster.updates.window is not None:
         packages["with_engine"] = "needrestart"  # which restarts what uses an updated library
@@ -295,19 +294,11 @@ def _apt_packages(cluster: Cluster) -> dict[str, str]:
     return packages
 
 
-# -- Merges the owner's own user-data with nodeagent's, so that cloud-init applies both.
-#
-# A `#cloud-config` becomes one document with ours. cloud-init reads it with PyYAML's safe loader,
-# as this module does, so every value keeps its meaning. A script or a Jinja template cannot be
-# parsed here: it stays as it is, as the first part of a `#cloud-config-archive` whose last part is
-# ours.
-#
-# nodeagent is then installed after the owner's commands, as it is by `nodeagent bootstrap`. So it
-# finds the disks that they mount, the Engine that they install, and the ufw that they enable.
+# -- Merging the user's user-data
 
 
 def read_own(file: Path) -> str:
-    """Return the text of the owner's user-data; raises SpecError if it cannot be merged."""
+    """Return the text of the user's user-data; raises SpecError if it cannot be merged."""
     name = input_file.display_name(file)
     try:
         own = input_file.decode(document.read_bytes(file, file_limits.USER_DATA))
@@ -322,15 +313,23 @@ def read_own(file: Path) -> str:
 
 
 def check_own(own: str, own_name: str) -> None:
-    """Raise SpecError if the owner's user-data cannot be merged, before there is any of ours."""
+    """Raise SpecError if the user's user-data cannot be merged. This does not need ours."""
     _parse_own(own, own_name)
 
 
 def merge_cloud_config(ours: str, own: str, own_name: str) -> str:
-    """Return user-data that does all that `ours` and `own` do; `own_name` is for messages.
+    """Return user-data that applies both `ours` (from `render`) and `own`.
 
-    `ours` is from `render`. Raises SpecError if `own` is invalid or conflicts with it,
-    and UsageError if the result is longer than a provider takes.
+    A `#cloud-config` is merged with ours into one document. cloud-init reads it with PyYAML's safe
+    loader, as this module does, so every value keeps its meaning. A script or a Jinja template
+    cannot be parsed here, so it becomes the unchanged first part of a `#cloud-config-archive` whose
+    last part is ours.
+
+    nodeagent is installed after the user's commands, as it is by `nodeagent bootstrap`. It
+    therefore finds any disks that they mount, Engine that they install, or ufw that they enable.
+
+    Raises SpecError, with `own_name` as the file's name, if `own` is invalid or conflicts with
+    ours, and UsageError if the result exceeds the providers' size limit.
     """
     part_type, own_content = _parse_own(own, own_name)
     our_config = _with_late_installation(load_yaml(ours))
@@ -352,7 +351,7 @@ def merge_cloud_config(ours: str, own: str, own_name: str) -> str:
 
 
 def _with_late_installation(config: dict[str, Any]) -> dict[str, Any]:
-    """Return our cloud-config, changed so that it installs after the owner's commands."""
+    """Return our cloud-config, changed so that it installs after the user's commands."""
     files = []
     for entry in config["write_files"]:
         if entry["path"] == str(paths.CLOUD_INIT_SCRIPT):
@@ -365,10 +364,10 @@ def _with_late_installation(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _merge_keys(ours: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of both. Our files come first: cloud-init stops at one that it cannot write.
+    """Merge two cloud-configs. Our files come first: cloud-init stops at the first write error.
 
-    The only other key that both can have is `merge_how`, which concerns further parts that the
-    owner may add, so theirs stays.
+    The only other key that both can contain is `merge_how`. It affects further parts that the user
+    may add, so the user's value is kept.
     """
     merged = {**ours, **own}
     for key, entries in ours.items():
@@ -377,7 +376,7 @@ def _merge_keys(ours: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
     return merged
 
 
-# -- the owner's file
+# -- Validating the user's user-data
 
 
 def _parse_own(own: str, name: str) -> tuple[str, dict[str, Any] | str]:
@@ -445,7 +444,7 @@ def _check_template(text: str, name: str) -> None:
 
 
 def _conflicts(config: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Yield a key, a message and a hint for all that would keep our part from working."""
+    """Yield a key, a message and a hint for each setting that would break our part."""
     lists = {}
     for key in ("bootcmd", "write_files", *_NEEDED_MODULES):
         value = config.get(key)

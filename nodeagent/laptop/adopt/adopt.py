@@ -1,7 +1,7 @@
-"""Adopts a Swarm from the owner's computer, over SSH.
+"""Adopts a running Swarm over SSH, applies the Engine options to it, or undoes the adoption.
 
-As with `bootstrap`, what is left to do follows from what each machine reports, so the same command
-continues after an interruption. The owner gets the same directory, too.
+As with `bootstrap`, the remaining work is derived from what each machine reports, so running the
+command again resumes it after an interruption. It creates the same cluster directory, too.
 """
 
 from __future__ import annotations
@@ -65,16 +65,16 @@ class Adopter:
     name: str  # the cluster's
     print_paragraph: Callable[[str], None]
 
-    # -- inspection
+    # -- Inspection
 
     def survey(
         self, given_targets: Sequence[Target], *, finds_others: bool = True
     ) -> AdoptionSurvey:
-        """Inspect these machines and, if it `finds_others`, all that their Swarm lists.
+        """Inspect these machines and, with `finds_others`, all other nodes of their Swarm.
 
-        The others are reached at their Swarm addresses, with the user name of the first machine.
-        Raises RefusedError if these machines are not all in one Swarm, or none of them is a
-        manager.
+        The other nodes are reached at their Swarm addresses, with the user name of the first
+        machine. Raises RefusedError if these machines are not all in one Swarm, or if none of them
+        is a manager.
         """
         self.ssh.shell.add_targets(given_targets)
         answers = in_parallel(self._inspect, given_targets)
@@ -124,7 +124,7 @@ class Adopter:
         except LoginError as error:
             return error
 
-    # -- adoption
+    # -- Adoption
 
     def adopt(
         self, survey: AdoptionSurvey, find_program: Callable[[str], Path], *, is_plan: bool
@@ -157,7 +157,7 @@ class Adopter:
             staged = self.ssh.node_files.from_server(running[0], targets)
         else:
             staged = self.ssh.node_files.for_first_nodes(request, targets, cluster, processor)
-        # Servers are ready only together.
+        # Servers become ready only together, because they need a quorum.
         for group in (survey.servers, *([each] for each in survey.members if not each.is_server)):
             for member in group:
                 if not member.facts.is_installed:
@@ -181,7 +181,7 @@ class Adopter:
         self.ssh.directory.write_machines([*listed, *new_nodes])
 
     def _new_cluster(self, survey: AdoptionSurvey, request: BootstrapRequest) -> Cluster:
-        """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
+        """Return the cluster's settings: the user's cluster.yaml, completed with what was found."""
         defaults = default_cluster(survey, self.name)
         cluster = self.ssh.new_settings(request).complete(defaults)
         if cluster.consul.port_offset is None:  # even if the file has other `consul` keys
@@ -196,7 +196,7 @@ class Adopter:
         return cluster
 
     def _check_ports(self, survey: AdoptionSurvey, cluster: Cluster) -> None:
-        """Raise RefusedError where Consul could not listen, or the nodes would not reach it."""
+        """Raise RefusedError if Consul's ports are in use, or blocked between the nodes."""
         for member in survey.new_members:
             if not member.facts.is_node:
                 location = f"{self.name}/cluster.yaml"
@@ -214,7 +214,7 @@ class Adopter:
         for line in probe.run():
             self.print_paragraph(line)
 
-    # -- after the adoption
+    # -- Applying options, and undoing
 
     def apply_options(self, survey: AdoptionSurvey) -> None:
         """Apply the spec's options to the adopted nodes, one node at a time."""

@@ -1,6 +1,6 @@
-"""What `adopt` finds out on a machine of a running Swarm.
+"""Collects the facts that `adopt` needs about a machine in a running Swarm.
 
-It runs there by itself: machine/ssh/remote_programs.py says what it may use.
+It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
 import os

@@ -31,7 +31,7 @@ from nodeagent.spec.value_types import NODE_NAME_PATTERN
 INSPECT_SCRIPT = script_for(on_node.swarm_member)
 _MAX_VALUE_LENGTH = 100  # characters of a name or a version that a machine reports
 PORT_OFFSETS = (0, 1000, 2000, 3000)
-ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
+ALTERNATIVE_DOMAIN = "nodeagent"  # if the user's own Consul already has the default domain
 
 
 @frozen_dataclass
@@ -147,7 +147,7 @@ class AdoptionSurvey:
         yield from self._warnings(cluster)
 
     def describe_applied_options(self) -> str:
-        """Return the last words of `adopt --options`."""
+        """Return the final message of `adopt --options`."""
         if not self.missing_names:
             return "All adopted nodes have what their spec says."
         return (
@@ -156,7 +156,7 @@ class AdoptionSurvey:
         )
 
     def describe_removal(self) -> str:
-        """Return the last words of `adopt --back`."""
+        """Return the final message of `adopt --back`."""
         if not self.missing_names:
             return "nodeagent is removed, and the Swarm runs on."
         return (

@@ -1,12 +1,13 @@
 """Turns existing machines into a cluster, over SSH (`nodeagent bootstrap`).
 
-Each machine gets the files that it would have found in its user-data, and continues by itself from
-there. The first machines get the program over SSH, and later ones fetch it from a server. The owner
-gets the cluster's directory (`laptop/directory/directory.py`), with user-data for further machines.
+Each machine receives the files that it would have found in its user-data, and installs itself from
+them. The first machines receive the program over SSH, and later machines fetch it from a server. On
+the user's computer, this creates the cluster directory (`laptop/directory/`), with user-data for
+more machines.
 
-What is left to do follows from what each machine reports. So the same command continues after an
-interruption, adds new machines to a running cluster, and completes the directory of an earlier
-release.
+The remaining work is derived from what each machine reports. The same command therefore resumes
+after an interruption, adds new machines to a running cluster, and completes the directory of an
+earlier release.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ from nodeagent.spec.spec import Spec
 
 
 def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
-    """Make the cluster, wait for its encryption and its volumes, and return the exit code."""
+    """Create the cluster, wait for its encryption and its volumes, and return the exit code."""
     directory, say = bootstrap.directory, bootstrap.say
     is_encryption_demanded = encryption.is_in_settings(directory)
     add_machines(bootstrap, request)
@@ -73,10 +74,10 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         exit_code = outcome if is_encryption_demanded else Exit.OK
     if request.source is not None:
         server, _ = find_server(cluster)
-        # A release from before the verb `restore` has no options here.
+        # A release from without the command `restore` accepts no options here.
         options = [] if str(directory.path) == request.name else [f"--directory={directory.path}"]
         exit_code = follow_command(cluster, server, "wait-for-volumes", *options) or exit_code
-        if exit_code:  # its way on is to be the last thing on the screen
+        if exit_code:  # its advice must be the last thing on the screen
             return exit_code
     if request.source is not None and directory.is_rehearsal():
         say(f"The rehearsal has succeeded. To look at it: {directory.command('status')}")
@@ -90,9 +91,9 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
 def add_machines(
     bootstrap: Bootstrap, request: BootstrapRequest, held: PushLock | None = None
 ) -> None:
-    """Make the request's machines nodes, and tell those that ran before about new servers.
+    """Install the request's machines, and tell the existing nodes about any new servers.
 
-    `held` is the cluster's lock, if the caller has it.
+    `held` is the cluster's lock, if the caller holds it.
     """
     directory = bootstrap.directory
     had_cluster = bootstrap.run(request)
@@ -107,7 +108,7 @@ class Bootstrap:
     """Turns machines into nodes; `say` prints a line of progress."""
 
     directory: ClusterDirectory
-    client: RemoteShell  # only for `shell`, which checks whom it reaches
+    client: RemoteShell  # unchecked: use `shell`, which verifies each machine
     web: Web
     pki: Pki
     clock: Clock
@@ -128,18 +129,18 @@ class Bootstrap:
         return NodeFiles(self.directory, self.installer, self.web, self.pki, self.clock, self.say)
 
     def listed_cluster(self) -> RemoteCluster:
-        """Return the cluster with the machines that its directory lists by now."""
+        """Return the cluster with the machines that are currently in machines.txt."""
         machines = self.directory.machines()
         return RemoteCluster(self.directory, machines, self.client, self.clock, self.say)
 
     def run(self, request: BootstrapRequest) -> bool:
-        """Make all of the request's machines ready nodes; return whether the cluster ran before.
+        """Install all machines and wait until they are ready; return whether the cluster existed.
 
-        Raises UsageError and RefusedError with nothing changed on any machine, and HostError when
-        one cannot be reached or does not become ready.
+        Raises UsageError or RefusedError before any machine is changed, and HostError if a machine
+        cannot be reached or does not become ready.
         """
         self.directory.check_own_cloud_config()
-        self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
+        self.directory.cluster_name()  # rejects an oversized cluster.yaml before any login
         credentials = restic_credentials.read_credentials(self.directory)
         url = heartbeat.read_url(self.directory)
         targets, facts = self._inspect(request)
@@ -184,13 +185,13 @@ class Bootstrap:
     def _store_secrets(
         self, credentials: Credentials, url: Secret | None, cluster: Cluster, server: Target
     ) -> None:
-        """Give the cluster the credentials of its storage, and the address of its heartbeat."""
+        """Store the backup storage's credentials and the heartbeat URL in the cluster."""
         if restic_credentials.are_new(credentials, cluster, self.shell, server):
             restic_credentials.store(credentials, cluster, self.shell, server)
         heartbeat.push_url(url, self.directory, cluster, self.shell, server, self.say)
 
     def _inspect(self, request: BootstrapRequest) -> tuple[Sequence[Target], FactsByName]:
-        """Return the request's machines after the listed nodes that they join, and their facts."""
+        """Return the listed nodes to join followed by the request's machines, and their facts."""
         self.shell.add_targets(request.targets)
         facts = self.installer.inspect_all(request.targets, waits=not request.is_plan)
         targets = (*self._find_listed_nodes(request, facts), *request.targets)
@@ -214,7 +215,7 @@ class Bootstrap:
         )
         if request.is_plan:
             return True
-        # Consul still has its ports there, so the probe cannot judge those yet.
+        # Consul is still listening there, so the probe cannot test its ports yet.
         as_new = {name: replace(each, spec="", ports=frozenset()) for name, each in facts.items()}
         trial = replace(request, targets=self._with_roles(targets, facts), is_plan=True)
         replace(self, say=lambda _line: None)._make_nodes(trial, as_new, [])
@@ -231,7 +232,7 @@ class Bootstrap:
         return is_creation and start_over.is_possible(self.directory, targets, facts)
 
     def _wait_ready(self, request: BootstrapRequest, targets: Sequence[Target]) -> None:
-        """Wait for these nodes; raises NotReady, with the way to other settings that works now."""
+        """Wait for these nodes; raises NotReady, with advice on how to change the settings."""
         try:
             self.installer.wait_ready(targets)
         except NotReady as error:
@@ -327,7 +328,7 @@ class Bootstrap:
     def _describe_cluster(
         self, request: BootstrapRequest, cluster: Cluster, server: Target | None
     ) -> str:
-        """Return whether the new machines join a cluster or create one, and with which key."""
+        """Return a sentence on whether the machines join or create a cluster, and with what key."""
         name, keys = cluster.cluster, self.directory.secrets_file
         if server is not None:
             return f"The new machines join the running cluster {name}, through {server.name}."
@@ -340,7 +341,7 @@ class Bootstrap:
         return f"This creates the cluster {name}, with a new key."
 
     def _replace_list(self, machines: Sequence[Target]) -> None:
-        """Write the list of a new cluster; one with other logins is kept under another name."""
+        """Write a new cluster's machines.txt. An old list with other logins is kept as a copy."""
         directory = self.directory
         logins = {machine.login[1:] for machine in machines}
         if any(listed.login[1:] not in logins for listed in directory.machines()):
@@ -385,7 +386,7 @@ class Bootstrap:
             self.say(warning)
 
     def write_user_data(self, server: Target) -> Spec:
-        """Write the user-data that this server generates, and return the spec that it has."""
+        """Save the user-data that this server generates, and return the spec in it."""
         user_data = renewal.renew_user_data(self.directory, self.installer, server, self.pki)
         node_yaml = parse_files(user_data)[0].text
         node = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)

@@ -1,4 +1,4 @@
-"""The facts that `bootstrap` collects on each machine before it changes any."""
+"""The facts that `bootstrap` collects on each machine, and the choice of cluster addresses."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ MAX_PORT = 65535
 
 @frozen_dataclass
 class DockerFacts:
-    """A machine's Docker Engine, as it is found."""
+    """The state of a machine's Docker Engine before the installation."""
 
     is_installed: bool = False
     can_be_installed: bool = True
     version: str = ""  # "": unknown
-    package: str = ""  # "": it is from none that we know
+    package: str = ""  # "": not from a known package
     is_snap: bool = False
     is_running: bool = False
-    containers: int = 0  # that run
+    containers: int = 0  # running containers
     is_in_swarm: bool = False
-    managers: tuple[str, ...] = ()  # the addresses of that Swarm's
+    managers: tuple[str, ...] = ()  # the addresses of that Swarm's managers
     vxlan_port: int = 0  # that Swarm's; only a manager knows it
 
 
 @frozen_dataclass
 class MachineFacts:
-    """What has to be known of a machine before anything is changed there."""
+    """What must be known about a machine before anything is changed on it."""
 
     interfaces: tuple[Interface, ...]
     private_address: str  # from the provider's metadata; "" unless the machine has that address
@@ -63,7 +63,7 @@ class MachineFacts:
     can_have_nft: bool  # it has nft, or apt to install it
     hostname: str  # in the form that names a node, regardless of the list; may be invalid
     baked: str  # the text of paths.BAKED; "": it is not from a baked image
-    spec: str = field(repr=False)  # the text of paths.SPEC; "": it is no node
+    spec: str = field(repr=False)  # the text of paths.SPEC; "": it is not a node
     lacks_packages: bool = False  # nodeagent is installed, but apt did not finish successfully
     has_wireguard: bool = False  # in its kernel
     has_ufw: bool = False  # and it is on
@@ -81,7 +81,7 @@ class MachineFacts:
 
     @property
     def is_node(self) -> bool:
-        """Whether it is a node already. CheckedShell reaches none of another cluster."""
+        """Whether it is already a node. CheckedShell rejects nodes of other clusters."""
         return bool(self.spec)
 
     @property
@@ -101,10 +101,10 @@ FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
 
 
 def top_level_value(text: str, key: str) -> str:
-    """Return the word that a key has in a spec, or in JSON; "" if it has none.
+    """Return a key's single-word value in a spec or in JSON; "" if there is none.
 
-    The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
-    that is not indented is read by itself.
+    The spec is not validated, because it may be from a newer release. If it is not even valid YAML,
+    the first unindented line that begins with the key is parsed on its own.
     """
     text = text[: file_limits.SPEC.max_bytes]
     words = _top_level_words(text)
@@ -116,7 +116,7 @@ def top_level_value(text: str, key: str) -> str:
 
 @functools.lru_cache(maxsize=256)
 def _top_level_words(text: str) -> Mapping[str, str] | None:
-    """Return the keys whose values are single words; None if the text is no YAML mapping."""
+    """Return the keys whose values are single words; None if the text is not a YAML mapping."""
     try:
         root = document.compose(text)
     except SpecError:
@@ -195,14 +195,11 @@ def _expect_name(text: str) -> str:
     return text
 
 
-# -- Chooses each machine's cluster address for `bootstrap`, and the spec's `address` for all.
-#
-# The spec's `address` should match all machines, including those that are created later from
-# user-data. A machine that it does not match gets its own address in its spec.
+# -- Cluster addresses
 
 
 def resolve_address(spec_address: str, facts: MachineFacts) -> str:
-    """Return the address that a node with this `address` would take; "" for none, or several."""
+    """Return the address that a spec's `address` selects; "" if it selects none, or several."""
     if spec_address == value_types.METADATA_PRIVATE:
         return facts.private_address
     return find_address(spec_address, facts.interfaces)
@@ -225,7 +222,7 @@ def with_address(target: Target, facts: MachineFacts, spec_address: str) -> Targ
 
 
 def check_owners_address(target: Target, facts: MachineFacts, address: str, file: Path) -> None:
-    """Raise RefusedError unless the `address` in the owner's file selects this machine's."""
+    """Raise RefusedError unless the user's `address` selects this machine's cluster address."""
     if resolve_address(address, facts) != target.address:
         raise RefusedError(
             f"`address: {address}` does not single out {target.address} on {target.name}, which "
@@ -239,7 +236,11 @@ def _format_addresses(facts: MachineFacts) -> str:
 
 
 def common_address(targets: Sequence[Target], facts: FactsByName) -> str:
-    """Return the `address` that fits most of these machines."""
+    """Return the value for the spec's `address` that fits most of these machines.
+
+    It should also match machines that are created later from user-data. A machine that it does not
+    match gets its own address in its spec.
+    """
     first = next(target for target in targets if target.role == "server")
     interfaces = facts[first.name].interfaces
     subnet = subnet_containing(first.address, interfaces)

@@ -22,7 +22,7 @@ from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.keys import Cluster, server_names
 
 PROBED_PORT = port_numbers.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
-MAX_PARALLEL_PROBES = 32  # at the same time
+MAX_PARALLEL_PROBES = 32  # connections
 
 
 def check_ports(
@@ -33,7 +33,10 @@ def check_ports(
     targets: Sequence[Target],
     facts: FactsByName,
 ) -> Iterator[str]:
-    """Raise RefusedError if new machines cannot encrypt or close ports, or expose them."""
+    """Raise RefusedError if new machines cannot encrypt or close ports, or would expose them.
+
+    Yields any warnings.
+    """
     cluster_yaml = directory.cluster_yaml().path
     spec_location = str(cluster_yaml)
     running = [server for server in request.servers if facts[server.name].is_node]
@@ -60,14 +63,17 @@ def probe_ports(
     servers: Sequence[Target],
     facts: FactsByName,
 ) -> list[str]:
-    """Raise RefusedError unless new machines and running servers reach each other."""
+    """Raise RefusedError unless the new machines and the running servers can reach each other.
+
+    Returns lines that describe the result.
+    """
     requested = {target.login: facts[target.name] for target in request.targets}
     vxlan_ports = [requested[server.login].docker.vxlan_port for server in servers]
     if not servers and request.source is None:  # a restored Swarm has that of its backup
         vxlan_ports = [port_numbers.VXLAN_PORT]
     ports = [*agent_ports(cluster), *swarm_ports(cluster, max(vxlan_ports, default=0))]
     nodes = [server.name for server in servers]
-    # A server may have no file server yet, or admit only machines that have knocked.
+    # A server may not serve files yet, or may admit only machines that have port-knocked.
     filtered = [
         server.name
         for server in servers
@@ -93,8 +99,8 @@ def check_firewall(
 ) -> Iterator[str]:
     """Raise RefusedError if open ports would be reachable from outside the cluster's network.
 
-    For a new cluster, yields a warning if they are reachable from this computer, inside that
-    network. `spec_location` tells the owner where to edit the cluster's spec.
+    For a new cluster, yields a warning if this computer is inside that network and can reach them.
+    `spec_location` tells the user where to edit the cluster's spec.
     """
     outside = {target: _outside_addresses(target, facts[target.name]) for target in targets}
     exposed = _reachable_names(shell, targets, outside.__getitem__)

@@ -10,7 +10,7 @@ from nodeagent.machine.ssh.login import DEFAULT_USER, Login
 
 
 def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
-    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
+    """Explain the files in the cluster directory, and how to use Docker from this computer."""
     if directory.files.exists(directory.secrets_file):
         say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
     user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
@@ -23,7 +23,7 @@ def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) ->
 
 
 def print_docker_context(name: str, login: Login, say: Callable[[str], None]) -> None:
-    """Say how the Docker context of this name comes to reach a server; it may exist already."""
+    """Print the commands that create or update a Docker context for a server."""
 
     if login.user != DEFAULT_USER:
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")

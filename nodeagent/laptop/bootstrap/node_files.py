@@ -56,14 +56,14 @@ class NodeFiles:
     def for_first_nodes(
         self, request: BootstrapRequest, targets: Sequence[Target], cluster: Cluster, processor: str
     ) -> FilesByRole:
-        """Return the files for a cluster's first nodes, and upload the program to each.
+        """Return the files for a cluster's first nodes, and upload the program to each node.
 
-        Keys that an interrupted call has generated are reused.
+        Keys that an interrupted run has generated are reused.
         """
         keys = None
         server = servers_among(targets)[0]
         program = None
-        # Where the owner names no source, new machines ask the cluster's servers for the program.
+        # Unless the user specifies a source, later machines fetch the program from the servers.
         if not cluster.agent.url and not cluster.agent.package:
             program = request.find_program(processor)
             preflight.check_processor(server.name, processor, program)
@@ -100,7 +100,7 @@ class NodeFiles:
     def with_new_server_count(
         self, staged: FilesByRole, cluster: Cluster, targets: Sequence[Target]
     ) -> FilesByRole:
-        """Raise `servers` in the new machines' specs: with 1, a new server would elect itself."""
+        """Increase `servers` in the new specs: with 1, a new server would elect itself."""
         servers = servers_among([*not_among(self.directory.machines(), targets), *targets])
         if len(servers) <= cluster.servers:
             return staged

@@ -1,6 +1,6 @@
-"""What `bootstrap` and `add` find out on a machine before they change it.
+"""Collects the facts that `bootstrap` and `add` need before they change a machine.
 
-It runs there by itself: machine/ssh/remote_programs.py says what it may use.
+It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
 import glob
@@ -58,7 +58,7 @@ def machine_facts() -> "dict[str, Any]":
 
 
 def _is_unused() -> bool:
-    """Whether nodeagent has neither brought this machine into a Swarm, nor keeps data of one."""
+    """Whether nodeagent has never joined this machine to a Swarm, and keeps no Swarm data on it."""
     if os.path.exists(paths.DISKS) and not os.path.exists(paths.IDENTITY):
         return False  # the disk with its state is not mounted
     files = (paths.SWARM_MODE, paths.ADOPTED, paths.RESTORING)
@@ -68,7 +68,7 @@ def _is_unused() -> bool:
 
 
 def _docker() -> "dict[str, Any]":
-    """Return the fields of `DockerFacts`. An Engine that is off stays off."""
+    """Return the fields of `DockerFacts`, without starting a stopped Engine."""
     dockerd = shutil.which("dockerd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/bin")
     info = ask_running_engine("/info") or {}
     swarm = info.get("Swarm") or {}
@@ -96,7 +96,7 @@ def _docker() -> "dict[str, Any]":
 
 
 def _has_wireguard() -> bool:
-    """Try it in a network namespace that ends with the command, so the machine stays as it is."""
+    """Test for WireGuard in a temporary network namespace, which leaves the machine unchanged."""
     create = "ip link add probe type wireguard && echo yes"
     return "yes" in output_of(
         "unshare", "--net", "sh", "-c", f"PATH=$PATH:/usr/sbin:/sbin; {create}"

@@ -1,7 +1,6 @@
-"""The checks by which `bootstrap` refuses a machine before it changes any.
+"""Preflight checks, with which `bootstrap` refuses unsuitable machines before it changes any.
 
-Each refusal ends with what to do, and tests/unit/laptop/bootstrap/test_bootstrap_advice.py follows
-that advice.
+Each refusal ends with advice, which tests/unit/laptop/bootstrap/test_bootstrap_advice.py follows.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
 def check_docker(
     targets: Sequence[Target], facts: FactsByName, servers: Collection[str], directory: Path
 ) -> None:
-    """Refuse a new machine whose Docker its agent would refuse, after having changed it.
+    """Refuse a new machine whose Docker the agent would reject only after changing the machine.
 
-    `servers` are the cluster addresses of those that run already.
+    `servers` are the cluster addresses of the running servers.
     """
     for target in targets:
         name, docker = target.name, facts[target.name].docker
@@ -90,7 +89,7 @@ def check_consul_ports(name: str, used: Collection[int], cluster: Cluster, locat
 def describe_changes(
     targets: Sequence[Target], facts: FactsByName, cluster: Cluster
 ) -> Iterator[str]:
-    """Yield what is going to happen to the new machines, once for those that are alike."""
+    """Yield the planned changes to the new machines, grouping machines with the same changes."""
     names_by_change: dict[str, list[str]] = {}
     for target in targets:
         names_by_change.setdefault(_describe_change(facts[target.name]), []).append(target.name)
@@ -121,7 +120,7 @@ def _describe_change(machine: MachineFacts) -> str:
 
 
 def check_rehearsal(targets: Sequence[Target], facts: FactsByName, *, is_rehearsal: bool) -> None:
-    """Keep the nodes of a cluster and of its rehearsal apart, which have the same name and keys."""
+    """Refuse to mix nodes of a cluster and of its rehearsal, which share a name and keys."""
     for target in targets:
         spec = facts[target.name].spec
         if spec and is_rehearsal != (top_level_value(spec, "rehearsal").lower() == "true"):
@@ -158,9 +157,9 @@ def check_nftables(targets: Sequence[Target], facts: FactsByName, spec_location:
 
 
 def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
-    """Refuse host names that are taken or cannot name a node: such a machine is never ready.
+    """Refuse duplicate or invalid host names, with which a node would never become ready.
 
-    They are left to their owner to change, as /etc/hosts, mail and certificates may depend on them.
+    The user has to change them, because /etc/hosts, mail and certificates may depend on them.
     """
     counts = Counter(machine.hostname for machine in facts.values())
     node_names = {machine.hostname for machine in facts.values() if machine.is_node}
@@ -183,7 +182,7 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
 
 
 def check_processors(targets: Sequence[Target], facts: FactsByName, server: Target | None) -> None:
-    """Refuse machines that cannot run the one file that all get, from here or from this server."""
+    """Refuse mixed architectures: all machines get the same binary, from here or from a server."""
     first = server or min(targets, key=lambda each: each.role)
     processor = facts[first.name].processor
     others = [target.name for target in targets if facts[target.name].processor != processor]
@@ -196,7 +195,7 @@ def check_processors(targets: Sequence[Target], facts: FactsByName, server: Targ
 
 
 def check_processor(name: str, processor: str, program: Path) -> None:
-    """Refuse a machine if the release's file is for another kind of processor."""
+    """Refuse a machine if the release file is for another architecture."""
     if release_processor(program) not in ("", processor):
         raise RefusedError(
             f"{name} has another kind of processor ({processor}) than {program.name} "

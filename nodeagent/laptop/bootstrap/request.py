@@ -17,15 +17,15 @@ class BootstrapRequest:
 
     name: str  # the cluster's
     targets: tuple[Target, ...]
-    # Returns the file of a release for a kind of processor. It may have to build that.
+    # Returns the release file for an architecture, and builds it if necessary.
     find_program: Callable[[str], Path]
     may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
     source: RestoreSource | None = None  # the backup to restore the cluster from
     is_plan: bool = False  # --plan: only report
-    may_create: bool = True  # False for `add`, which must never begin a second cluster
+    may_create: bool = True  # False for `add`, which must never create a second cluster
     are_destroyed: bool = False  # --destroyed: the listed servers that do not answer are gone
     is_replacement: bool = False  # add --replace
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError if declined
     before_install: Callable[[], None] = lambda: None  # is called when all checks have passed
 
     @property

@@ -1,4 +1,4 @@
-"""Chooses the settings of a new cluster that the owner's cluster.yaml leaves open."""
+"""Chooses defaults for the settings of a new cluster that are missing from cluster.yaml."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Sections = Mapping[str, Any]  # of a cluster file
 
 @frozen_dataclass
 class NewClusterSettings:
-    """Completes the owner's cluster.yaml for a cluster of this name, with these servers."""
+    """Completes the user's cluster.yaml for a cluster with this name and these servers."""
 
     directory: ClusterDirectory
     name: str
@@ -54,10 +54,10 @@ class NewClusterSettings:
         detected: Cluster,
         images: Mapping[str, Sections] | None = None,
     ) -> Cluster:
-        """Return the new cluster's file: the owner's cluster.yaml, completed with defaults.
+        """Return the new cluster's settings: the user's cluster.yaml, completed with defaults.
 
-        The defaults come from the backup, or else from the settings that the machines' images were
-        baked with, and last from `detected`.
+        The defaults come from the backup, or otherwise from the settings baked into the machines'
+        images, and finally from `detected`.
         """
         cluster_yaml = self.directory.cluster_yaml()
         defaults = spec.dump(detected)
@@ -108,7 +108,7 @@ def _new_cluster(name: str, targets: Sequence[Target], facts: FactsByName) -> Cl
 
 
 def baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, Sections]:
-    """Return what the images of these machines were baked with, by name; raises SpecError."""
+    """Return the settings baked into these machines' images, by name; raises SpecError."""
     images: dict[str, Sections] = {}
     for target in targets:
         text = facts[target.name].baked
@@ -134,7 +134,7 @@ def _with_encryption(
     facts: FactsByName,
     say: Callable[[str], None],
 ) -> Cluster:
-    """Turn encryption on for public addresses, and fit the MTU, unless the owner has decided."""
+    """Turn on encryption for public addresses, and fit the MTU, unless the user has set these."""
     network = cluster.network
     is_possible = cluster.is_secured and cluster.swarm.mode != "classic"
     is_needed = any(is_public(target.address) for target in targets)

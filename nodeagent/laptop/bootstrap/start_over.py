@@ -1,7 +1,7 @@
-"""Lets `bootstrap` start over with other settings, in a cluster that has never been ready.
+"""Lets `bootstrap` start over with other settings, if the cluster has never been ready.
 
-`push` needs a quorum, so it cannot mend a setting with which there is none. But such a cluster has
-nothing to lose: its nodes are reset, and installed again. They keep what they have downloaded.
+`push` needs a quorum, so it cannot fix a setting that prevents one. But such a cluster has nothing
+to lose: its nodes are reset and installed again. They keep their downloads.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ rm -f $kept $kept.part
 
 
 def is_possible(directory: ClusterDirectory, targets: Sequence[Target], facts: FactsByName) -> bool:
-    """Whether these are all of the directory's machines, and none has anything of a cluster."""
+    """Whether `targets` include all listed machines, and none of them has any cluster data."""
     listed = directory.machines()
     if not listed or not_among(listed, targets) or not directory.cluster_yaml().text.strip():
         return False
@@ -75,7 +75,7 @@ def changed_settings(
             editing.dotted(key)
             for key in wanted.keys() | present.keys()
             if wanted.get(key) != present.get(key)
-            # A node has its own address where the cluster's `address` did not single that out.
+            # A node has its own address if the cluster's `address` did not select it uniquely.
             if key[0] != "agent" and not (key[0] == "address" and IPV4.fullmatch(node.address))
         }
         address = resolve_address(node.address, machine)
@@ -87,7 +87,8 @@ def changed_settings(
 def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
     """Reset these nodes; return False, with nothing changed, if one has just joined a Swarm.
 
-    No node joins while its agent is stopped, so they are asked once more then. Raises HostError.
+    A node cannot join while its agent is stopped, so the nodes are inspected again after stopping
+    the agents. Raises HostError.
     """
 
     def tell_agents(command: str) -> None:
@@ -115,7 +116,7 @@ def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
 
 
 def with_advice(error: NotReady, directory: ClusterDirectory) -> NotReady:
-    """Return the error of a cluster that can start over, with what to edit for that."""
+    """Return the error, followed by advice on what to edit in order to start over."""
     cluster_yaml = directory.cluster_yaml()
     lines = [
         f"The cluster has never been ready. So you can edit {cluster_yaml.path} and run this "
@@ -127,7 +128,7 @@ def with_advice(error: NotReady, directory: ClusterDirectory) -> NotReady:
 
 
 def _image_advice(consul: Consul) -> Iterator[str]:
-    """Yield the lines to write for Consul from a mirror, and for a version that is known to run."""
+    """Yield advice on using Consul from a mirror, and on using a tested version."""
     if consul.archive:
         return
     repository, tag = consul.image.partition("@")[0], image_tag(consul.image)

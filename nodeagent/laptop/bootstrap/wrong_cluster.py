@@ -39,7 +39,7 @@ def check_which_cluster(
 def _check_servers_are_new(
     source: RestoreSource, servers: Sequence[Target], facts: FactsByName
 ) -> None:
-    """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
+    """Refuse servers that are already nodes, unless an earlier restore of this backup made them."""
     for server in servers:
         if source.sha256 not in facts[server.name].spec:
             raise RefusedError(
@@ -49,7 +49,7 @@ def _check_servers_are_new(
 
 
 def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Target]) -> None:
-    """Raise RefusedError if the directory is not named after its cluster, as a copy is not."""
+    """Raise RefusedError if the directory is not named after its cluster, which suggests a copy."""
     name = directory.cluster_name()
     if name in (directory.path.name, directory.path.resolve().name):
         return
@@ -70,9 +70,9 @@ def _check_listed_servers_are_gone(
     *,
     are_destroyed: bool,
 ) -> None:
-    """Before `targets` create a cluster: raise RefusedError if the directory's may still run.
+    """Raise RefusedError if `targets` would create a cluster while the old one may still run.
 
-    `are_destroyed` is the owner's word for the servers that do not answer.
+    With `are_destroyed`, the user has confirmed that the unreachable servers no longer exist.
     """
     logins = {target.login[1:] for target in targets}
     servers = [each for each in servers_among(directory.machines()) if each.login[1:] not in logins]

@@ -1,6 +1,7 @@
-"""`deploy`: checks a stack, has Docker's client deploy it, and waits for the result.
+"""`deploy`: checks a stack, deploys it with Docker's client, and waits for the result.
 
-It keeps no state. All that it needs again is in the Swarm: labels, constraints and names.
+It keeps no state of its own. Everything that a later run needs is in the Swarm: labels, constraints
+and names.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class _Deployment:
     def _servers(self) -> list[Target]:
         return sorted(self.cluster.servers, key=lambda each: each != self.server)
 
-    # -- Before the first change
+    # -- Planning
 
     def _plan_pins(self) -> Pins:
         cluster, stack = self.cluster, self.stack
@@ -132,13 +133,13 @@ class _Deployment:
             action = "update" if service.name in present else "create"
             say(one_line(f"{service.name}: {action}, with the image {service.template.image}"))
 
-    # -- The changes
+    # -- Deploying
 
     def _run_on_server(self, script: str) -> None:
         self.cluster.shell.run(self.server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
 
     def _record_volumes(self, pins: Pins) -> None:
-        """A record is removed only for a volume that was never created on its node."""
+        """Record the volumes' nodes. A record is removed only if its volume was never created."""
         commands = []
         for volume, node in pins.records.items():
             former = [each for each in pins.locations.nodes_of(volume) if each != node]
@@ -178,7 +179,7 @@ class _Deployment:
             self._run_on_server(f"docker service update --detach --force -- {shlex.quote(name)}")
 
     def _remove(self, unused: Sequence[Version]) -> None:
-        """The Swarm refuses to remove one that a service has begun to use meanwhile."""
+        """Remove unused configs and secrets. The Swarm refuses if one is now in use again."""
         for kind, name in unused:
             try:
                 self._run_on_server(shlex.join(["docker", kind, "rm", "--", name]))
@@ -186,7 +187,7 @@ class _Deployment:
             except HostError as error:
                 self.cluster.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))
 
-    # -- The result
+    # -- Waiting for the result
 
     def _wait(self) -> SwarmListing:
         """Return the listing in which all services are up."""

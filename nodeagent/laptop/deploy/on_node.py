@@ -1,6 +1,6 @@
-"""What `deploy` finds out on a server.
+"""Reads what `deploy` needs from a server.
 
-It runs there by itself: machine/ssh/remote_programs.py says what it may use.
+It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
 import hmac

@@ -1,7 +1,7 @@
 """Decides on which node each volume of a stack is, and pins its services there.
 
-The record is that of shared/volume_locations.py. A volume without one gets it before its service is
-deployed: on the node that has the volume, or on a chosen node if it is new.
+Locations are recorded as described in shared/volume_locations.py. A volume without a record gets
+one before its service is deployed: the node that has the volume, or a chosen node if it is new.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ EXITED_PATIENCE_S = 30.0
 
 @frozen_dataclass
 class ServiceOutcome:
-    """`troubled`: it may still recover. `task` is the one that has failed last."""
+    """A service's progress. `troubled` means it may still recover; `task` is its last failure."""
 
     name: str
     state: Literal["done", "starting", "troubled", "failed"]
@@ -34,7 +34,7 @@ class StackRollout:
     """Judges one listing after another, and reports each service's progress when it changes."""
 
     names: Collection[str]
-    earlier_tasks: Collection[str]  # the ids of those that had ended before the deployment
+    earlier_tasks: Collection[str]  # the ids of tasks that had ended before the deployment
     say: Callable[[str], None]
     outcomes: dict[str, ServiceOutcome] = field(default_factory=dict)
     _deployed: dict[str, JsonObject] = field(default_factory=dict)  # each container's spec

@@ -1,4 +1,4 @@
-"""A stack as Docker's client has merged its files, and what would go wrong with it in a Swarm."""
+"""A stack as merged by Docker's client, and checks for what would go wrong with it in a Swarm."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _TWO_WRITERS_FIXES = {
 
 @frozen_dataclass
 class Stack:
-    """`merged` is the output of `docker stack config`."""
+    """A stack and its files; `merged` is the output of `docker stack config`."""
 
     name: str
     files: StackFiles
@@ -40,7 +40,7 @@ class Stack:
 
     @cached_property
     def services(self) -> dict[str, SwarmService]:
-        """By their keys in the files. Each has the parts of its spec that concern its data."""
+        """The services by their keys in the files; each spec has only its data-related parts."""
         entries = self._section("services")
         return {key: SwarmService.with_spec(self._spec(key, entries[key])) for key in entries}
 
@@ -138,7 +138,7 @@ class Stack:
 
 
 def read_stack(files: StackFiles, name: str | None, docker: DockerCli) -> Stack:
-    """Return the stack, or raise SpecError with all problems that show without the cluster."""
+    """Return the stack; raises SpecError with all problems that can be found without a cluster."""
     name = _stack_name(files, name)
     problems = list(files.problems)
     try:
@@ -162,7 +162,7 @@ def read_stack(files: StackFiles, name: str | None, docker: DockerCli) -> Stack:
 
 
 def _first_refused(files: StackFiles, docker: DockerCli) -> Path:
-    """Docker's messages do not name the file."""
+    """Return the first file that Docker's client rejects, which its messages do not identify."""
     copies = files.copies()
     for path, text in zip(files.paths[:-1], copies.stack_files, strict=False):
         try:
@@ -173,7 +173,7 @@ def _first_refused(files: StackFiles, docker: DockerCli) -> Path:
 
 
 def _stack_name(files: StackFiles, given: str | None) -> str:
-    """The directory's name is normalized as Compose does it."""
+    """Return the given name, the files' `name`, or the directory's as Compose normalises it."""
     name = files.name if given is None else given
     if not name and given is None:
         directory = files.paths[0].absolute().parent.resolve().name

@@ -186,7 +186,7 @@ class StackFiles:
             service["environment"] = values | own
 
     def _find_local_mounts(self, service: str, mounts: list[Any]) -> None:
-        """A later file replaces the mounts that have the same target."""
+        """Record mounts of paths on this computer. A later file overrides a mount by its target."""
         for mount in mounts:
             place = mount.get("source") if isinstance(mount, dict) else mount
             if not isinstance(place, Text):
@@ -235,7 +235,10 @@ class StackFiles:
 
 
 def _bound_ports(service: str, ports: list[Any]) -> Iterator[Problem]:
-    """Docker's client would ignore the address, and publish the port on all addresses."""
+    """Yield a problem for each port with an address, which Docker's client would ignore.
+
+    The port would then be published on all addresses.
+    """
     for port in ports:
         if isinstance(port, dict) and isinstance(port.get("host_ip"), Text):
             place = port.pop("host_ip")
@@ -251,7 +254,7 @@ def _bound_ports(service: str, ports: list[Any]) -> Iterator[Problem]:
             yield place.problem(f"service {service}", message, hint)
 
 
-# -- YAML as dictionaries, lists and `Text`
+# -- YAML loading and dumping
 
 
 def _load(path: Path) -> dict[str, Any]:
@@ -334,7 +337,7 @@ def _split_assignment(entry: Text) -> tuple[str, Text]:
 
 
 def _as_bytes(text: str) -> bytes:
-    """In UTF-8, whatever the locale; what came from the environment keeps its bytes."""
+    """Encode as UTF-8 in any locale; values from the environment keep their original bytes."""
     return text.encode("utf-8", "surrogateescape")
 
 

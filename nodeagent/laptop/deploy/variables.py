@@ -1,4 +1,4 @@
-"""Variables as Compose has them: in `.env`, in an `env_file`, and in the values of a stack file.
+"""Compose's variable interpolation: in `.env`, in an `env_file`, and in a stack file's values.
 
 https://docs.docker.com/reference/compose-file/interpolation/
 """

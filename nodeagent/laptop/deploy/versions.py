@@ -36,7 +36,10 @@ class StoredFiles:
 
 
 def name_versions(stack: Stack, stored: StoredFiles) -> list[Version]:
-    """Write the names into the files, and return them. Other stacks may rely on a given `name`."""
+    """Name each config and secret after its content, in the files; return the new names.
+
+    An explicit `name` is left alone, because other stacks may rely on it.
+    """
     versions = []
     for (section, key), content in stack.files.contents.items():
         entry, merged = stack.files.entry(section, key), stack.merged[section][key]
@@ -55,6 +58,6 @@ def name_versions(stack: Stack, stored: StoredFiles) -> list[Version]:
 
 
 def used_versions(services: Sequence[SwarmService]) -> set[Version]:
-    """Return those that a service uses, or would use after a rollback."""
+    """Return the configs and secrets that a service uses, or would use after a rollback."""
     templates = [each.template for each in services] + [each.previous_template for each in services]
     return {(file.kind, file.name) for each in templates for file in (*each.configs, *each.secrets)}

@@ -1,1 +1,1 @@
-"""A cluster's directory: its settings, its keys and its user-data."""
+"""The cluster directory: its settings, its machines, its keys and its user-data."""

@@ -1,8 +1,8 @@
-"""A cluster's directory on the owner's computer: its settings, its machines and its keys.
+"""The cluster directory on the user's computer: its settings, its machines and its keys.
 
-`bootstrap` and `adopt` create it, the owner edits it, and `push` brings the edits to the nodes. It
-holds no record of what the nodes have: they keep that themselves. So it can be shared through git,
-without the files that hold keys.
+`bootstrap` and `adopt` create it, the user edits it, and `push` applies the edits to the nodes. It
+does not record the state of the nodes, which keep that themselves. It can therefore be shared
+through git, except for the files that contain keys.
 """
 
 from __future__ import annotations
@@ -54,13 +54,14 @@ _OLD_KNOWN_HOSTS = "/known_hosts.old"  # which `ssh-keygen -R` leaves
 # from its machines.
 _NOT_COMPARED = ("agent", "restore", "servers", "join", "address")
 _REQUIRED_KEYS = ("cluster", "servers", "address", "join")
-#: Gets settings, their file's name and its lines; raises SpecError for valid ones that cannot work.
+#: Takes settings, their file's name and its line numbers. Raises SpecError for settings that are
+#: valid but cannot work.
 StrictCheck = Callable[[Cluster, str, Mapping[str, int]], None]
 
 
 @frozen_dataclass
 class ClusterYaml:
-    """The file as it was read."""
+    """The text of cluster.yaml or of a file in nodes/. Any key may be missing from it."""
 
     path: Path
     text: str  # "": there is none
@@ -69,7 +70,7 @@ class ClusterYaml:
     def content(self) -> dict[str, Any] | None:
         """The parsed mapping; None if the text is not a YAML mapping.
 
-        Raises SpecError for a file that is past a limit, so that no command goes on with it.
+        Raises SpecError if the file exceeds a limit, so that no command continues with it.
         """
         try:
             content = document.load(self.text, str(self.path)) or {}
@@ -106,9 +107,10 @@ class ClusterYaml:
         return f"{self.text.rstrip()}\n{yaml.safe_dump(missing, sort_keys=False)}"
 
     def parse_for(self, node: Spec) -> Cluster:
-        """Parse it for a running cluster: a required key that it lacks is as on this node.
+        """Parse it for a running cluster, taking missing required keys from this node's spec.
 
-        So is Consul's image, whose default would upgrade that cluster. Raises SpecError.
+        Consul's image also defaults to the node's, because the usual default would upgrade the
+        cluster. Raises SpecError.
         """
         present = spec.dump(node)
         text = self._text_with_defaults(
@@ -117,7 +119,7 @@ class ClusterYaml:
         return spec.parse(text, str(self.path), Cluster, node.consul.image)
 
     def laid_over(self, cluster: Cluster) -> Cluster:
-        """Return a cluster's settings with those of this file in their place; raises SpecError."""
+        """Return a cluster's settings, overridden by this file's; raises SpecError."""
         if self.content is None:
             self.parse({})  # raises, with the line
         if not self.content:
@@ -138,7 +140,7 @@ class ClusterYaml:
 
     @property
     def dotted_keys(self) -> list[str]:
-        """The keys that it has, those in sections in the form `ports.public`."""
+        """The keys in the file; a key in a section has the form `ports.public`."""
         return _dotted_keys(self.content or {})
 
     def differing_keys(self, node: Spec) -> list[str]:
@@ -158,7 +160,7 @@ class ClusterDirectory:
     files: Files
 
     def command(self, subcommand: str, *words: str) -> str:
-        """Return what the owner types on this computer to run a command for this cluster."""
+        """Return the command line that the user types to run a subcommand for this cluster."""
         return shlex.join(["nodeagent", subcommand, str(self.path), *words])
 
     @property
@@ -187,7 +189,7 @@ class ClusterDirectory:
             check_own(own, str(self._cloud_config_file))
 
     def with_own_cloud_config(self, user_data: str) -> str:
-        """Return user-data merged with the owner's cloud-config.yaml, if there is one."""
+        """Return user-data merged with the user's cloud-config.yaml, if there is one."""
         own = self.files.read(self._cloud_config_file)
         if own is None:
             return user_data
@@ -229,9 +231,10 @@ class ClusterDirectory:
         return str(self.volumes_settings().get("repository") or "")
 
     def fingerprints(self) -> Fingerprints:
-        """Return those of the cluster's keys; none without security, or if they are not known.
+        """Return the fingerprints of the cluster's keys; empty if unknown or security is off.
 
-        The directory of an earlier release has no record of them, and secrets.json stands in.
+        A directory from an earlier release has no `fingerprints` file, so secrets.json is used
+        instead.
         """
         recorded = self._recorded_fingerprints()
         return recorded if recorded or self.has_security_off() else self._secrets_fingerprints()
@@ -246,7 +249,7 @@ class ClusterDirectory:
         return fingerprints_of_secrets(self.files.read(self.secrets_file) or "")
 
     def record_fingerprints(self, present: Fingerprints) -> None:
-        """Record these. Those of the same cluster stay: a node may have missed a rotation."""
+        """Save these fingerprints. Older ones of this cluster stay: a node may miss a rotation."""
         known = self.fingerprints()
         updated = known | present if known & present else present
         if not updated:
@@ -255,7 +258,7 @@ class ClusterDirectory:
             self.files.write(self.fingerprints_file, dump_fingerprints(updated), 0o644)
 
     def has_other_key(self) -> bool:
-        """Whether secrets.json is of another cluster, as after a colleague has created it anew."""
+        """Whether secrets.json is another cluster's, as after a colleague recreated the cluster."""
         recorded, own = self._recorded_fingerprints(), self._secrets_fingerprints()
         return bool(recorded and own) and recorded.isdisjoint(own)
 
@@ -267,7 +270,7 @@ class ClusterDirectory:
         )
 
     def command_to_forget_keys(self) -> str:
-        """Return the command after which the directory takes its keys from the servers again."""
+        """Return the command that makes the directory fetch its keys from the servers again."""
         files = [self.fingerprints_file, self.secrets_file]
         return " && ".join(self._command_to_move(file) for file in files if self.files.exists(file))
 
@@ -303,7 +306,7 @@ class ClusterDirectory:
                 )
 
     def check_settings(self, cluster: Cluster, check_strictly: StrictCheck) -> None:
-        """Check cluster.yaml, which reads as `cluster`, and the nodes' own Engine options."""
+        """Check cluster.yaml, already parsed as `cluster`, and the nodes' own Engine options."""
         cluster_yaml = self.cluster_yaml()
         check_strictly(cluster, str(cluster_yaml.path), cluster_yaml.lines)
         for machine in self.machines():
@@ -322,9 +325,10 @@ class ClusterDirectory:
         return ClusterYaml(file, self.files.read(file) or "")
 
     def machines(self) -> tuple[Target, ...]:
-        """Return the listed machines; raises UsageError for a mistake in the list.
+        """Return the listed machines; raises UsageError if machines.txt is invalid.
 
-        There are none without a list, or with one that the owner has put here for `bootstrap`.
+        The result is empty if the file is missing, or is a list that the user has put there as
+        input for `bootstrap`.
         """
         text = self.files.read(self.machines_file) or ""
         if not _TABLE_HEADING.search(text):
@@ -335,9 +339,9 @@ class ClusterDirectory:
             raise UsageError(f"{self.machines_file}: {error}") from error
 
     def write_machines(self, targets: Sequence[Target]) -> None:
-        """Write the list, servers first. One that has these machines stays, with its comments.
+        """Write machines.txt, servers first. If the machines are the same, it is left untouched.
 
-        A list of the owner's in another form is kept as machines.txt.orig.
+        A list that the user wrote in another format is kept as machines.txt.orig.
         """
         if set(targets) == set(self.machines()):
             return

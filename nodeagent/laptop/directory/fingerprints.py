@@ -30,7 +30,7 @@ def fingerprints_of_secrets(text: str) -> Fingerprints:
 
 
 def has_key_fingerprint(fingerprints: Fingerprints) -> bool:
-    """Whether one of them is that of a cluster key."""
+    """Whether the set includes the fingerprint of a cluster key."""
     return any(fingerprint.startswith("key ") for fingerprint in fingerprints)
 
 

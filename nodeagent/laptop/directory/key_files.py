@@ -46,9 +46,9 @@ def write_user_data(
 ) -> list[Path]:
     """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
 
-    `server_secrets` are None for a cluster without security. `merge` adds the owner's own
-    user-data. What an earlier call has written is replaced. Raises RefusedError, with nothing
-    written, where another file has such a name.
+    `server_secrets` is None for a cluster without security. `merge` adds the user's own user-data.
+    Files from an earlier call are replaced. If an unrelated file has one of these names, raises
+    RefusedError and writes nothing.
     """
     texts: dict[Path, str] = {}
     for role in possible_roles(cluster):

@@ -1,4 +1,4 @@
-"""Writes to a cluster's directory the machines and settings that verbs have found or made."""
+"""Updates machines.txt and cluster.yaml with the nodes and settings of the running cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SERVER_KEYS = [("servers",), ("join",)]
 AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 
 
-# -- Enters the nodes that `bootstrap` and `adopt` find or make into the cluster's directory.
+# -- Recording nodes
 
 
 def check_cluster_yaml(
@@ -84,7 +84,7 @@ def add_nodes(
     ]
     updated = with_servers(cluster, servers_among(machines), replaced)
     write_servers(directory, cluster, updated)
-    # A role that the owner has edited in the list stays there, for `push`.
+    # Keep a role that the user has edited in the list, so that `push` can apply it.
     listed_roles = {each.name: each.role for each in listed}
     for node in nodes:
         if not facts[node.name].is_node:
@@ -124,17 +124,16 @@ def as_listed(target: Target, facts: FactsByName) -> Target:
     return replace(target, name=name, address=address or target.address)
 
 
-# -- Writes settings to a directory's cluster.yaml, and keeps what its owner has written there.
+# -- Updating cluster.yaml
 
 
 def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None:
-    """Write all of `cluster` to cluster.yaml; what the owner has written there stays as it is."""
+    """Write all of `cluster` to cluster.yaml, preserving what the user has written there."""
     cluster_yaml = directory.cluster_yaml()
     named_keys = editing.lines_by_key(cluster_yaml.text)
     keys = [key for key in editing.flatten(cluster) if key not in named_keys]
-    if cluster.worker_labels == value_types.allowed_labels(
-        cluster.labels
-    ):  # it follows `labels` then
+    # If it is left out, `worker_labels` follows `labels`.
+    if cluster.worker_labels == value_types.allowed_labels(cluster.labels):
         keys = [key for key in keys if key != ("worker_labels",)]
     written = editing.flatten(cluster_yaml.parse(spec.dump(cluster)))
     values = editing.flatten(cluster)
@@ -146,10 +145,11 @@ def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None
 def with_servers(
     cluster: AnyCluster, servers: Sequence[Target], former_servers: Sequence[Target] = ()
 ) -> AnyCluster:
-    """Return the cluster with `servers` and `join` for these servers, and without the former ones.
+    """Return the cluster with `servers` and `join` for these servers, without the former ones.
 
-    There may be more servers than the list has, made from user-data. So the number is lowered only
-    if the list had them all. A `join` without addresses is the owner's, and stays.
+    Servers that were created from user-data may be missing from the list, so the number is lowered
+    only if the list contained all servers. A `join` without IP addresses was written by the user,
+    and is kept.
     """
     names = {server.name for server in servers}
     removed_count = sum(former.name not in names for former in former_servers)
@@ -165,7 +165,7 @@ def with_servers(
 
 
 def write_servers(directory: ClusterDirectory, before: Cluster, after: Cluster) -> None:
-    """Write `servers` and `join` to cluster.yaml, which reads as `before`, if they have changed."""
+    """Write `servers` and `join` to cluster.yaml, if they differ between `before` and `after`."""
     old, new = editing.flatten(before), editing.flatten(after)
     keys = [key for key in SERVER_KEYS if old.get(key) != new.get(key)]
     if keys:

@@ -1,4 +1,7 @@
-"""Keeps the user-data and the keys of a cluster's directory up to date."""
+"""Keeps the user-data and the keys in the cluster directory up to date.
+
+Every command that deletes the keys on a machine calls `save_before_reset` first.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,10 @@ READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRE
 def renew_user_data(
     directory: ClusterDirectory, installer: SshInstaller, server: Target, pki: Pki
 ) -> str:
-    """Write the user-data and the keys that this server has now; return the servers' user-data.
+    """Save this server's current user-data and keys; return the user-data for servers.
 
-    That has all from which the workers' is made, and is written after it. So the workers' is
-    fetched only if the servers' has changed.
+    The user-data for servers contains everything that the workers' user-data is derived from, and
+    is written last. The workers' user-data is therefore fetched only if the servers' has changed.
     """
     for_servers = fetch_user_data(directory, installer, server, "server")
     server_file = directory.user_data_file("server")
@@ -51,7 +54,7 @@ def renew_user_data(
 def fetch_user_data(
     directory: ClusterDirectory, installer: SshInstaller, server: Target, role: Role
 ) -> str:
-    """Return a server's user-data, without the settings that the directory gives only to it."""
+    """Return a server's user-data, without the settings from that server's file in nodes/."""
     user_data = installer.fetch_user_data(server, role)
     own_sections = set(directory.node_yaml(server.name).content or ())
     if not own_sections:
@@ -83,14 +86,14 @@ def _staged_text(user_data: str, name: str) -> str:
     return next((file.text for file in parse_files(user_data) if file.path == path), "")
 
 
-# -- Keeps the cluster's keys in its directory. No verb deletes them on a machine without that.
+# -- Saving the keys
 
 
 def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> str:
-    """Write a server's secrets.json, unless the directory has it or a newer one.
+    """Save a server's secrets.json, unless the directory has the same or a newer one.
 
-    A file that cannot be read is moved away first; the result says so, and is else "". Raises
-    RefusedError if the directory has the key of another cluster.
+    An unreadable file is first kept under another name, and a notice about that is returned;
+    otherwise the result is "". Raises RefusedError if the directory has the key of another cluster.
     """
     servers_keys = _parse(servers_text, pki)
     if servers_keys is None:
@@ -115,10 +118,11 @@ def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> 
 def save_before_reset(
     directory: ClusterDirectory, shell: RemoteShell, machines: Sequence[Target], pki: Pki
 ) -> list[str]:
-    """Copy the keys of these machines to the directory, and read them back; return any notices.
+    """Copy these machines' keys to the directory, and verify the copy; return any notices.
 
-    Raises RefusedError if one of them has a cluster key that the directory then lacks. A listed
-    worker may have it, since a role can be edited, but nothing that it sends is stored.
+    Raises RefusedError if a machine has a cluster key that the directory still lacks. A machine
+    that is listed as a worker may have the key, because roles can be edited, but nothing that it
+    sends is stored.
     """
     notices = []
     texts = {}
@@ -152,12 +156,12 @@ def read(directory: ClusterDirectory, pki: Pki) -> ServerSecrets | None:
 
 
 def are_secrets_saved(directory: ClusterDirectory, pki: Pki) -> bool:
-    """Whether the directory has its cluster's key, and so opens that cluster's backups."""
+    """Whether the directory has its cluster's key, and so can decrypt the cluster's backups."""
     return read(directory, pki) is not None and not directory.has_other_key()
 
 
 def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
-    """Return what opens a backup of the cluster, which has just been downloaded."""
+    """Return a sentence about the key that decrypts a cluster backup that was just downloaded."""
     file = directory.secrets_file
     if directory.has_security_off():
         return "the cluster has no security, so anybody who has this file can open it"

@@ -1,6 +1,6 @@
-"""Reads lists of machines in the formats in which people have them.
+"""Reads lists of machines in the formats that people already have.
 
-machine_list.py chooses the module for a text. Each of those returns the same: a row of cells for
-each machine. rows.py then finds the name, the login, the cluster address and the role in a row,
-whatever the format was.
+machine_list.py detects the format of a text, and calls the module for that format. Each such module
+returns a row of cells for each machine. rows.py then finds the name, the login, the cluster address
+and the role in a row, regardless of the format.
 """

@@ -71,7 +71,7 @@ class _Host:
 
 
 class _Inventory:
-    """Collects hosts and groups, and of their variables those that matter here."""
+    """Collects hosts and groups, with only the variables that matter here."""
 
     def __init__(self) -> None:
         self.hosts: dict[str, _Host] = {}
@@ -176,7 +176,7 @@ def _addresses(variables: Variables) -> dict[Kind, str]:
 
 
 def _expand_ranges(pattern: str, line: int | None) -> list[str]:
-    """Return the hosts in `node[01:03]` or `db-[a:e:2]`; too many are refused before they exist."""
+    """Return the hosts in `node[01:03]` or `db-[a:e:2]`; the limit is checked before expanding."""
     if len(pattern) > _MAX_HOST_LENGTH:
         raise refusal(line, f"{format_value(pattern)} is too long for a host name: correct it")
     hosts = [""]
@@ -227,7 +227,7 @@ def _login_cells(name: str, host: _Host, variables: Variables) -> Iterator[Cell]
 
 
 def _other_cells(name: str, host: _Host, variables: Variables) -> Iterator[Cell]:
-    """Yield the cells for the owner's own variables, such as `private_ip` and `swarm_role`."""
+    """Yield the cells for the user's own variables, such as `private_ip` and `swarm_role`."""
     for variable, value in variables.items():
         kind = kind_of(variable)
         # A group's `server_ip` or `public_ip` is that of one machine, which all of them use.
@@ -236,7 +236,7 @@ def _other_cells(name: str, host: _Host, variables: Variables) -> Iterator[Cell]
             if kind is Kind.ROLE or (kind is Kind.PRIVATE and says_address(variable)):
                 raise refusal(host.line, _describe_template(variable, name))
         elif kind in (Kind.ROLE, Kind.TAGS):
-            yield Cell(Kind.TAGS, value)  # not Kind.ROLE, since `role=web` is no mistake
+            yield Cell(Kind.TAGS, value)  # not Kind.ROLE, since `role=web` is not a mistake
         elif (kind is Kind.PRIVATE or is_own_address) and looks_like_address(value):
             yield Cell(kind, value)
 
@@ -267,7 +267,7 @@ def _relevant_variables(variables: Mapping[str, Any]) -> Variables:
     return relevant
 
 
-# -- INI
+# -- INI inventories
 
 
 def read_ini(lines: Sequence[str]) -> list[Row]:
@@ -327,7 +327,7 @@ def _parse_host_line(line: str, number: int) -> tuple[str, Variables]:
     return pattern, _relevant_variables(variables)
 
 
-# -- YAML and JSON
+# -- YAML and JSON inventories
 
 
 def is_inventory(document: Any) -> bool:

@@ -1,4 +1,13 @@
-"""Reads machines from JSON, YAML and the output of Terraform, doctl and hcloud."""
+"""Reads machines from JSON, YAML and the output of Terraform, doctl and hcloud.
+
+A machine is an object with an address, an entry in a map from names to addresses, or a position in
+a list of addresses. Several outputs may describe the same machine, as `public_ips` and
+`private_ips` do.
+
+The three parsers return lists, and dicts with string keys. They reject duplicate keys, because the
+second key would hide a machine. They raise UsageError, or `document.LimitError` for a text that
+exceeds a limit.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +39,10 @@ from nodeagent.laptop.machines.rows import (
 from nodeagent.spec import document
 from nodeagent.spec.value_types import format_value
 
-# -- Finds the machines in nested values: the JSON of doctl and hcloud, and Terraform's outputs.
-#
-# A machine is an object with an address, an entry in a map from names to addresses, or a position
-# in a list of addresses. Several outputs may describe one machine, as `public_ips` and
-# `private_ips` do.
-
 log = logging.getLogger(__name__)
 Keys = tuple[str, ...]  # lead from the top of the document to a value
 
-# The words in an output's name that say what its values are, and not whose they are.
+# The words in an output's name that describe its values, and not the machine that they belong to.
 _HEADING_WORD = re.compile(r"ips?|ipv[46]s?|addr(ess(es)?)?|public|private|(in|ex)ternal")
 _LAST_HEADING_WORD = re.compile(r"(host)?names?|roles")
 _MAX_KEY_LENGTH = 300
@@ -253,7 +256,7 @@ def _output_cells(keys: Keys) -> list[Cell]:
 
 
 def _merge_by_identity(found: Iterable[_Entry]) -> list[_Entry]:
-    """Join what different outputs say about one machine; drop what has no key for an address."""
+    """Merge the entries for the same machine; drop entries that have no key for an address."""
     entries: list[_Entry] = []
     by_identity: dict[tuple[str, int | None], _Entry] = {}
     for entry in found:
@@ -284,10 +287,7 @@ def _merge_by_address(entries: list[_Entry]) -> list[_Entry]:
     return merged
 
 
-# -- Parses JSON, YAML and the text of `terraform output` into dicts with string keys, and lists.
-#
-# All three refuse a key that is given twice, since the second would hide a machine. They raise
-# UsageError, and `document.LimitError` for a text that is past a limit.
+# -- JSON
 
 
 def _to_dict(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
@@ -375,10 +375,10 @@ class _Token(NamedTuple):
 
 
 def parse_terraform(text: str) -> Any:
-    """Return what `terraform output` has printed as `terraform output -json` would have it.
+    """Convert the text of `terraform output` to the structure of `terraform output -json`.
 
-    That is a value, or for lines of `NAME = VALUE` a dict of {"value": VALUE} by name. Several
-    values in a row, as jq prints them, are a list. Raises UsageError.
+    The result is a value, or for lines of `NAME = VALUE` a dict of {"value": VALUE} by name.
+    Several consecutive values, as jq prints them, become a list. Raises UsageError.
     """
     parser = _TerraformParser(text)
     if parser.tokens[1].text == "=":

@@ -1,7 +1,4 @@
-"""Parses a list of machines, and writes the one in a cluster's directory.
-
-The first part checks the list as a whole, and the second recognises its format.
-"""
+"""Parses and validates a list of machines in any supported format, and formats machines.txt."""
 
 from __future__ import annotations
 
@@ -38,7 +35,7 @@ _INVENTORY_LINE = re.compile(r"\S+\s+\w+=|\S+\s.*\bansible_\w+ *=")
 
 @frozen_dataclass
 class Target:
-    """A machine that is to be a node."""
+    """A machine that is a node, or is about to become one."""
 
     name: str
     ssh: str  # where to log in: [USER@]HOST[:PORT]
@@ -80,8 +77,9 @@ def from_logins(
 ) -> tuple[Target, ...]:
     """Return the machines with these logins, as `parse_lines` does for a list.
 
-    Without `servers`, a new cluster gets the first three as servers, or else the first one. One
-    that is `listed` in the cluster's directory stays as it is there, and others join as workers.
+    Without `servers`, the first three machines of a new cluster become servers, or only the first
+    if there are fewer. A machine that is already `listed` in the cluster directory keeps its entry,
+    and other machines join that cluster as workers.
     """
     for login in logins:
         if not LOGIN.fullmatch(login):
@@ -124,7 +122,7 @@ def check_roles(targets: Sequence[Target]) -> None:
 
 
 def role_warning(targets: Sequence[Target]) -> str:
-    """Return a sentence about an even number of servers; "" for any other."""
+    """Return a warning if the number of servers is even; otherwise ""."""
     count = _count_servers(targets)
     if count == 0 or count % 2:
         return ""
@@ -141,12 +139,12 @@ def _count_servers(targets: Sequence[Target]) -> int:
 def parse_lines(
     text: str, servers: Sequence[str] = (), *, is_whole_cluster: bool = False
 ) -> tuple[Target, ...]:
-    """Read a list of machines in any known format; raises UsageError, with what is wrong in it.
+    """Read a list of machines in any supported format; raises UsageError if it is invalid.
 
-    Servers are those in `servers`, by name or by address. Without any, they are those that the list
-    gives this role, or else those called `server` with a number. Like host names, these names are
-    the same in upper and lower case. The only machine of a whole cluster is its server, unless its
-    role or its name says that it is a worker.
+    `servers` selects the servers by name or by address. If it is empty, the servers are the
+    machines with that role in the list, or otherwise the machines called `server` with a number.
+    Like host names, these names are case-insensitive. The only machine of a whole cluster is its
+    server, unless its role or its name makes it a worker.
     """
     machines = [rows.read_machine(row) for row in _read_rows(text)]
     if not machines:
@@ -247,7 +245,7 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
 
 
 def dump(targets: Sequence[Target]) -> str:
-    """Return a table of these machines, which `parse_lines` reads back to the same ones."""
+    """Return a table of these machines, which `parse_lines` can read back."""
     table = [rows.TABLE_HEADINGS]
     for target in targets:
         role = "unclear" if target.is_role_unclear else target.role
@@ -257,7 +255,7 @@ def dump(targets: Sequence[Target]) -> str:
     return "\n".join(lines) + "\n"
 
 
-# -- Recognises the format of a list of machines by its content, and returns its rows.
+# -- Format detection
 
 
 def _read_rows(text: str) -> list[Row]:

@@ -1,4 +1,4 @@
-"""What all formats of a list share: rows and cells, and a machine's name, login and role."""
+"""Rows and cells, to which every list format is reduced, and how a machine is read from a row."""
 
 from __future__ import annotations
 
@@ -16,14 +16,12 @@ from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.address import private_range
 from nodeagent.spec.value_types import NODE_NAME_PATTERN, format_value
 
-# -- Finds a machine's name, login and cluster address among the cells of its row.
-
 # ssh would take a user or a host that begins with a dash for an option.
 _USER = re.compile(r"\w[\w.-]*", re.ASCII)
 # [USER@]HOST[:PORT]. With a port, an IPv6 address is in brackets.
 LOGIN = re.compile(rf"({_USER.pattern}@)?([\w:][\w.:-]*|\[[\w:][\w.:]*\]:[0-9]+)", re.ASCII)
 LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
-# Of the list in a cluster's directory.
+# The headings of machines.txt in a cluster directory.
 TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")
 
 
@@ -293,10 +291,7 @@ def _with_user_and_port(row: Row, subject: str, text: str) -> str:
     return f"{user}{at}{location}"
 
 
-# -- Decides which machines of a list are servers, by a column, their groups or tags, or their
-# names.
-#
-# A server gets the cluster's key. So where the list can be read in two ways, the role is "unclear".
+# -- Roles
 
 # A name that says "server" and nothing else. In `webserver1` or `db-server` the word means
 # something else.
@@ -342,7 +337,11 @@ def role_word(text: str) -> RoleWord | None:
 
 
 def decide_roles(machines: Sequence[ListedMachine]) -> list[Decision]:
-    """Return the role of each machine; raises UsageError for a word that is no role."""
+    """Return each machine's role, from a column, its groups or tags, or its name.
+
+    A server receives the cluster's key, so the role is "unclear" if the list is ambiguous. Raises
+    UsageError for an invalid role.
+    """
     words = [_role_words(machine.row) for machine in machines]
     all_words = set().union(*words)
     stated = [
@@ -409,7 +408,7 @@ def _role_by_name(machine: ListedMachine, states_servers: bool) -> ListedRole:
     return "unclear" if "server" in machine.name.lower() and not states_servers else "worker"
 
 
-# -- Recognises what a column holds by its heading, and likewise a key or a variable by its name.
+# -- Column headings
 
 # Headings are compared in lower case and without separators, so that `Public IPv4`, `PublicIPv4`
 # and `public_net.ipv4.ip` are alike. One with any further word, as `gateway_ip`, is Kind.OTHER.
@@ -446,11 +445,11 @@ def kind_of(heading: str) -> Kind:
 
 
 def says_address(heading: str) -> bool:
-    """Whether a heading has a word for an address, which `Cluster` or `private_net` has not."""
+    """Whether a heading contains a word for an address, unlike `Cluster` or `private_net`."""
     return re.search(_ADDRESS, heading.lower()) is not None
 
 
-# -- Rows and cells, to which every format is reduced.
+# -- Helpers for all formats
 
 
 def ip_version(host: str) -> int | None:

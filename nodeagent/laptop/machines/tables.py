@@ -116,7 +116,7 @@ def _content_lines(lines: Sequence[str]) -> Iterator[NumberedLine]:
         yield number, line
 
 
-# -- the header
+# -- The header
 
 
 def _find_header(lines: Sequence[NumberedLine]) -> tuple[int, _Header | None]:
@@ -179,11 +179,11 @@ def _column_kinds(header: _Header, table: Sequence[Sequence[str]]) -> list[Kind]
     return kinds
 
 
-# -- lines that fit the header
+# -- Lines below a header
 
 
 def _split(line: str, separator: str) -> list[str]:
-    """Return the cells of a line from a spreadsheet, also the empty ones."""
+    """Return the cells of a line from a spreadsheet, including the empty ones."""
     try:
         cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
     except csv.Error:
@@ -279,7 +279,7 @@ def _is_name_login_address(cells: Sequence[Cell]) -> bool:
     return bool(is_login and is_address and name.kind in NAME_KINDS)
 
 
-# -- lines without a header
+# -- Lines without a header
 
 
 def _words(line: str) -> list[str]:
@@ -297,7 +297,7 @@ def _words(line: str) -> list[str]:
 
 
 def _cells_by_content(words: Sequence[str]) -> list[Cell]:
-    """Return the cells of a line by what its words are; none for a line that is no machine."""
+    """Classify a line's words by their content; return no cells if the line is not a machine."""
     if not words:
         return []
     first, *rest = words

@@ -1,1 +1,1 @@
-"""`nodeagent push`: brings the edits in a cluster's directory to its nodes."""
+"""`nodeagent push`: applies the edits in a cluster directory to the nodes."""

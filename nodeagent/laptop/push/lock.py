@@ -1,4 +1,7 @@
-"""Keeps pushes from undoing each other: by a lock on the servers, and by a serial."""
+"""A lock on the servers that lets only one command at a time change a cluster.
+
+Each server holds an `flock` for as long as the command's SSH session to it is alive.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,11 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.login import SESSION_KEEPALIVE_S
 
-# -- Keeps pushes from undoing each other: by a lock on the servers, and by a serial.
-
 EXPIRY_S = 6 * SESSION_KEEPALIVE_S
 ANSWER_TIMEOUT_S = 30.0  # ssh connects within 10 s
-# $1 is the file, which keeps the name of its last holder, and $2 our name. $3 is "again" if we have
-# lost the lock, and nobody else may have had it since. $4 is the expiry in seconds. The wait of
-# flock is for the session of a command that has just been killed.
+# $1 is the lock file, which contains the name of its last holder, and $2 is our name. $3 is "again"
+# if we lost the lock, in which case nobody else may have held it since. $4 is the expiry in
+# seconds. flock waits briefly for the session of a command that has just been killed.
 LOCK_SCRIPT = """
 umask 077
 exec 9>>"$1"
@@ -44,7 +45,7 @@ class PushLock:
 
     def __init__(self, cluster: RemoteCluster, left_out: Sequence[Target] = ()) -> None:
         self._cluster = cluster
-        self.left_out = left_out  # the owner has said that these machines are down
+        self.left_out = left_out  # machines that the user has declared down
         self._sessions: dict[Target, RemoteSession] = {}
         self._mutex = threading.Lock()
         self.id = secrets.token_hex(4)
@@ -53,9 +54,9 @@ class PushLock:
         self.owner = one_line(f"{user} on {platform.node()}, {now}")
 
     def take(self, servers: Sequence[Target]) -> None:
-        """Lock those of these servers that answer; raises RefusedError if another command has one.
+        """Lock all of these servers that answer; raises RefusedError if one is already locked.
 
-        The first server decides between two commands that begin at the same moment.
+        If two commands start at the same moment, the first server by name decides which one wins.
         """
         waiting = sorted(servers, key=lambda server: server.name)
         while waiting and not self._sessions:
@@ -64,9 +65,9 @@ class PushLock:
         self._cluster.on_each(lambda server: self._open(server, is_again=False), waiting)
 
     def confirm(self) -> None:
-        """Return if no other command has had the lock since; call it before each change.
+        """Check that no other command has held the lock meanwhile; call this before each change.
 
-        Raises RefusedError if one has, and HostError if no server can tell.
+        Raises RefusedError if another command has, and HostError if no server answers.
         """
         with self._mutex:
             self._cluster.on_each(self._confirm_on, list(self._sessions))
@@ -114,9 +115,9 @@ def _taken_error(holder: str, *, is_again: bool) -> RefusedError:
 def hold_lock(
     cluster: RemoteCluster, left_out: Sequence[Target] = (), *, is_plan: bool = False
 ) -> Iterator[PushLock]:
-    """Hold the cluster's lock for a `with` block; raises RefusedError if another command has it.
+    """Hold the cluster's lock in a `with` block; raises RefusedError if it is already held.
 
-    Read the nodes inside of the block. With `is_plan` nothing is locked, and `confirm` fails.
+    Read the nodes' state inside the block. With `is_plan`, nothing is locked, and `confirm` fails.
     """
     lock = PushLock(cluster, left_out)
     try:

@@ -1,8 +1,8 @@
-"""Carries out a push on one node: install, wait, and roll back if it is not ready.
+"""Carries out a push on one node: install, wait, and roll back if the node is not ready.
 
-It runs the verbs that a person would type there, and that every release has. What is needed to
-continue after an interruption is written to the node before it is changed (`paths.PUSH`), so any
-computer with the cluster's directory can continue.
+It runs the commands that a person would type there, which every release has. The state needed to
+resume after an interruption is written to the node before it is changed (`paths.PUSH`), so any
+computer with the cluster directory can resume the push.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ mv old-release {paths.PUSH_OLD_RELEASE}
 mv old.yaml {paths.PUSH_OLD_SPEC}
 sync {paths.PUSH}
 """
-# Without apt, the agent says what to install.
+# Without apt, the agent reports which package to install.
 NFTABLES_SCRIPT = """
 command -v apt-get >/dev/null || exit 0
 export DEBIAN_FRONTEND=noninteractive
@@ -94,8 +94,8 @@ else
 fi
 systemctl start {paths.AGENT_UNIT}
 """
-# Every push ends with this on a node, so none leaves it drained. The old spec goes before the new
-# base comes: together, they would look like a local edit.
+# Every push runs this last, so that no node is left drained. The old spec is removed before the new
+# base is written: together, they would look like a local edit.
 FINISH_SCRIPT = f"""{_PREAMBLE}{UNDRAIN_SCRIPT}{_CHECK_UNCHANGED}
 [ ! -e changed.json ] || {{ sync changed.json; mv changed.json {paths.PUSH_CHANGED}; }}
 rm -f {paths.PUSH_OLD_SPEC}
@@ -113,7 +113,7 @@ class NodePush:
     maintenance: Maintenance
     push: Push
     plan: NodePlan
-    servers: Sequence[Target]  # those that run, to ask for keys
+    servers: Sequence[Target]  # running servers, from which to fetch the keys
     _has_only_begun: bool = field(default=False, init=False)  # and installed nothing yet
     is_done: bool = field(default=False, init=False)
     is_interrupted: bool = field(default=False, init=False)  # Python tells only the main thread
@@ -158,7 +158,7 @@ class NodePush:
             self._roll_back(problem)
 
     def _roll_back_for(self, error: ServicesDown) -> None:
-        """Take the node out once more. Its drain may fail for the very services that are down."""
+        """Take the node out again to roll back. The failed services may prevent its drain."""
         outage = self._outage
         if outage.drain == "required":
             outage = replace(outage, drain="attempt")
@@ -175,7 +175,7 @@ class NodePush:
         self.record_base()
 
     def record_base(self) -> None:
-        """End the push on the node, and record there what the directory has asked for."""
+        """Finish the push on the node, and record the directory's settings there as the base."""
         changed = changed_text(self.cluster.directory, self.plan, self.push)
         files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
         self._finish(self.plan.new_text, files)
@@ -245,7 +245,7 @@ class NodePush:
         return f"it is not ready after {self.maintenance.timeout_s:g} s: {status.message}"
 
     def _roll_back(self, problem: str) -> NoReturn:
-        """Give the node its old spec and release back, and raise RefusedError."""
+        """Restore the node's old spec and release, and raise RefusedError."""
         plan = self.plan
         name = plan.machine.name
         directory = self.cluster.directory
@@ -300,10 +300,10 @@ class NodePush:
 
 
 def run_in_parallel(cluster: RemoteCluster, pushes: Sequence[NodePush]) -> None:
-    """Run these pushes at the same time; raises as `NodePush.run` does.
+    """Run these pushes in parallel; raises as `NodePush.run` does.
 
-    After a failure no further one begins. Those that have begun come to their own end, which may be
-    a rollback.
+    After a failure, no further push starts. Pushes in progress run to their end, which may be a
+    rollback.
     """
     errors: list[NodeagentError] = []
 

@@ -1,6 +1,6 @@
-"""What `push`, `remove` and `uninstall` find out on a node, and their requests to Consul.
+"""Reads a node's state for `push`, `remove` and `uninstall`, and sends their Consul requests.
 
-It runs there by itself: machine/ssh/remote_programs.py says what it may use.
+It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
 import glob
@@ -63,7 +63,7 @@ def _services_with_volumes() -> "list[str]":
         container["Labels"].get("com.docker.swarm.service.name", "")
         for container in ask_engine_or_none("/containers/json") or []
         for mount in container["Mounts"] or []
-        if mount["Type"] == "volume" and len(mount["Name"]) != 64  # that of an anonymous one
+        if mount["Type"] == "volume" and len(mount["Name"]) != 64  # anonymous volumes have 64
     }
     return sorted(names - {""})
 

@@ -1,4 +1,7 @@
-"""Decides what a push changes on which node. It has no side effects."""
+"""Decides what a push changes on each node, describes that, and refuses harmful changes.
+
+This module has no side effects.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,8 @@ FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consu
 PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
 # Narrower than `redact`, so that a plan still shows the change of any other value.
 _URL_PASSWORD = re.compile(r"(://[^/:\s]*:)(?![0-9]{1,5}/)\S*@")
-# With its line, which is not that of the edited file. A push validates it in a temporary directory.
+# Matches the path of a node's spec in a message, with any line number, which would be wrong for the
+# user's file. The path may be relative, because a push validates the spec in a temporary directory.
 _NODES_SPEC = re.compile(rf"(?:{paths.SPEC}|(?<![\w/.-]){paths.SPEC.name})(?::[0-9]+)?")
 
 
@@ -56,7 +60,7 @@ class SettingDifference:
 
 @dataclass
 class Merge:
-    """The result for one node."""
+    """The result of merging one node's spec with the directory's settings."""
 
     merged: dict[Key, Any]  # the node's new spec
     base: dict[Key, Any]  # for the next merge
@@ -70,13 +74,13 @@ class Merge:
 
     @property
     def pushed_keys(self) -> list[Key]:
-        """The keys for which the directory asks for something new."""
+        """The keys that have a new value in the directory."""
         return [*(change.key for change in self.changes), *self.adopted]
 
 
 @frozen_dataclass
 class Release:
-    """The file of a release on the owner's computer."""
+    """A release file on the user's computer."""
 
     file: Path
     sha256: str
@@ -113,7 +117,7 @@ class NodePlan:
 
     @property
     def is_promotion(self) -> bool:
-        """Whether it becomes a server and gets the cluster's key, which only the list can cause."""
+        """Whether it becomes a server and gets the cluster's key. Only the list decides that."""
         return self.machine.role == "server" and self.new.is_server and not self.old.is_server
 
     @property
@@ -197,10 +201,10 @@ def parse_confirmed_spec(machine: Target, state: NodeState) -> Spec:
 def desired_specs(
     directory: ClusterDirectory, cluster: Cluster, machines: Sequence[Target]
 ) -> dict[Target, Spec]:
-    """Return the spec that the directory asks for on each machine; raises SpecError.
+    """Return the spec that the directory specifies for each machine; raises SpecError.
 
-    Unless the owner has written `worker_labels`, the servers allow each worker the labels that the
-    directory gives to it.
+    Unless the user has set `worker_labels`, the servers allow each worker the labels that the
+    directory assigns to it.
     """
     own_settings = {each: directory.node_yaml(each.name).laid_over(cluster) for each in machines}
     allowed_labels = list(cluster.worker_labels)
@@ -255,7 +259,7 @@ def parse_or_none(text: str) -> Spec | None:
 
 
 def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
-    """Return the plan with the release for its processor, unless the node is known to run it."""
+    """Return the plan with the release for its architecture, unless the node already runs it."""
     release = releases[plan.state.processor]
     has_it = plan.state.version_and_build == (release.version, release.build)
     if has_it and plan.state.confirmed_release == plan.state.release:
@@ -263,11 +267,7 @@ def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
     return replace(plan, release=release)
 
 
-# -- Merges a node's spec with what the cluster's directory asks for, key by key.
-#
-# It is a three-way merge, as in git. The base is what the directory asked for at the last push, or
-# the spec that the node was installed with. A value on the node that differs from the base was
-# edited there, and is never replaced unless the owner says so.
+# -- Three-way merge
 
 
 def _merge_specs(
@@ -278,10 +278,14 @@ def _merge_specs(
     overwrite: bool = False,
     only: Sequence[Key] = (),
 ) -> Merge:
-    """Merge; with `overwrite`, the directory's values replace those that were edited on the node.
+    """Merge a node's spec with the directory's settings, key by key.
 
-    Other keys than `only`, if given, are postponed. A node's `address` stays unless it is among
-    these, because its change needs more than a new spec.
+    This is a three-way merge, as in git. The base is the directory's settings at the last push, or
+    the spec that the node was installed with. A value on the node that differs from the base was
+    edited there, and is replaced only with `overwrite`.
+
+    If `only` is given, changes to all other keys are postponed. A node's `address` is kept unless
+    it is in `only`, because changing it takes more than a new spec.
     """
     desired = _with_equivalent_values(directory, node)
     result = Merge(merged=dict(node), base=dict(desired))
@@ -293,7 +297,7 @@ def _merge_specs(
             continue
         is_edited_on_node = node.get(key) != base.get(key) and not overwrite
         is_edited_in_directory = desired.get(key) != base.get(key)
-        # User-data has other values, and nobody has edited them; an address no longer matches.
+        # These are not local edits: user-data has other values, or an address no longer matches.
         if key in (SERVERS, JOIN, ADDRESS):
             is_edited_on_node = False
         if (key == ADDRESS and key not in only) or (
@@ -334,7 +338,7 @@ def _assign(settings: dict[Key, Any], key: Key, value: Any) -> None:
         settings[key] = value
 
 
-# -- Words what a push would change on each node, as `push` shows it before it begins.
+# -- Describing the plan
 
 
 def describe_plan(plans: Sequence[NodePlan]) -> Iterator[str]:
@@ -421,7 +425,7 @@ def describe_former_storage(plans: Sequence[NodePlan]) -> Iterator[str]:
         )
 
 
-# -- Refuses a push that could do harm, such as one that changes a fixed key or downgrades Consul.
+# -- Safety checks
 
 
 def refuse_harmful_changes(
@@ -447,7 +451,7 @@ def refuse_harmful_changes(
 def check_server_count(
     plans: Sequence[NodePlan], servers: Sequence[str], directory: ClusterDirectory
 ) -> None:
-    """Raise RefusedError if `servers` is lowered below the number of these, which remain."""
+    """Raise RefusedError if `servers` is lowered below the number of remaining servers."""
     for plan in plans:
         if plan.new.servers < min(plan.old.servers, len(servers)):
             raise RefusedError(
@@ -509,11 +513,11 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
         )
 
 
-# -- Finds the files in a cluster's directory that a node has its settings from, for errors.
+# -- File names in errors
 
 
 def describe_sources(directory: ClusterDirectory, plan: NodePlan) -> str:
-    """Return their names, as `demo/cluster.yaml and demo/nodes/birch.yaml`; "" if none changes."""
+    """Return the files that a node's changes come from, such as `demo/cluster.yaml`; or ""."""
     own_yaml = directory.node_yaml(plan.machine.name)
     files = set()
     for change in plan.merge.changes:
@@ -527,15 +531,16 @@ def describe_sources(directory: ClusterDirectory, plan: NodePlan) -> str:
 
 
 def in_place_of_spec(message: str, directory: ClusterDirectory, plan: NodePlan) -> str:
-    """Return a node's message about its new spec, with these files where it names its own."""
+    """Return a node's message, with the path of its spec replaced by the user's files."""
     files = describe_sources(directory, plan)
     return _NODES_SPEC.sub(lambda found: files or found[0], message)
 
 
 def for_new_node(directory: ClusterDirectory, machine: Target, message: str) -> str:
-    """Return a new node's message with the files to edit here, where it names its own spec.
+    """Return a new node's message, with the path of its spec replaced by the user's files.
 
-    A machine that is not yet in the list, as during `adopt`, would get no push.
+    The message is unchanged for a machine that is not listed yet, as during `adopt`, because a push
+    would not reach it.
     """
     if not _NODES_SPEC.search(message):
         return message

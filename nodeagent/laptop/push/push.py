@@ -1,8 +1,8 @@
-"""Brings the edits in a cluster's directory to its nodes (`nodeagent push`).
+"""Applies the edits in a cluster directory to the nodes (`nodeagent push`).
 
-This module reads the directory and the nodes, and goes through them. `plan.py` decides what each
-one gets, and `node.py` changes it. `add`, `remove` and `bootstrap` write specs in the same way, so
-they all pass the lock, the serial and the check of disruptions here.
+This module reads the directory and the nodes, and changes the nodes in order. `plan.py` decides
+what each node receives, and `node.py` applies it. `add`, `remove` and `bootstrap` write specs
+through this module too, so they all use the lock, the serial and the disruption check.
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ class PushRequest:
     overwrite: bool = False
     left_out: Sequence[str] = ()  # names of nodes
     timeout_s: float = PUSH_TIMEOUT_S
-    # Returns the release for a kind of processor; None: the nodes keep theirs.
+    # Returns the release for an architecture. With None, the nodes keep their release.
     find_release: Callable[[str], Release] | None = None
     may_downgrade: bool = False
-    is_forced: bool = False  # go on in spite of data on a node
+    is_forced: bool = False  # continue even if a node has data
 
 
 @frozen_dataclass
@@ -114,9 +114,9 @@ class Pusher:
     check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
 
     def push(self, request: PushRequest) -> Rollout:
-        """Show the plans and carry them out, unless `is_plan`; return them.
+        """Print the plans, carry them out unless `is_plan`, and return them.
 
-        Raises SpecError for a wrong file, RefusedError where the push would do harm or a node was
+        Raises SpecError for an invalid file, RefusedError if the push would do harm or a node was
         rolled back, and HostError.
         """
         self.cluster.directory.check_files()
@@ -137,10 +137,9 @@ class Pusher:
         return replace(rollout, has_new_credentials=are_new, has_new_heartbeat=has_new_url)
 
     def push_servers(self, held: PushLock | None = None) -> None:
-        """Give the nodes `servers` and `join` of cluster.yaml, and none of its other changes.
+        """Push only `servers` and `join` from cluster.yaml, after a machine has been added.
 
-        This follows the addition of a machine. `held` is the cluster's lock, if the caller has it.
-        Raises as `push` does.
+        `held` is the cluster's lock, if the caller holds it. Raises as `push` does.
         """
         with contextlib.nullcontext(held) if held else hold_lock(self.cluster) as lock:
             states = node_state.answered(
@@ -164,9 +163,9 @@ class Pusher:
         cluster: Cluster,
         leaving: Sequence[Target] = (),
     ) -> Rollout:
-        """Show and return the plans that give these nodes `servers` and `join` of `cluster`.
+        """Print and return the plans that push `servers` and `join` of `cluster` to these nodes.
 
-        Nodes that cannot take part have none, and get these settings with the next push.
+        Nodes that cannot take part are skipped, and receive these settings with the next push.
         """
         desired = desired_specs(self.cluster.directory, cluster, self.cluster.machines)
         plans = []
@@ -206,7 +205,7 @@ class Pusher:
         return Rollout(written, cluster, plans, {}, is_servers_only=True)
 
     def install_without_waiting(self, rollout: Rollout, lock: PushLock) -> None:
-        """As `carry_out`, on all nodes at once, where this alone does not make them ready."""
+        """Like `carry_out`, but on all nodes at once, and without waiting until they are ready."""
         pushes = self._begin(rollout, lock, PUSH_TIMEOUT_S, is_forced=False)
         changing = [plan.machine for plan in rollout.changing]
         in_parallel(lambda machine: pushes[machine].run_without_waiting(), changing)
@@ -232,7 +231,7 @@ class Pusher:
         plans = rollout.plans
         pushes = self._begin(rollout, lock, timeout_s, is_forced=is_forced)
         self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
-        # Record what the directory asks for on those nodes that needed no change for it.
+        # Update the merge base on the nodes that needed no change.
         outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
         in_parallel(lambda each: pushes[each].record_base(), outdated)
         if rollout.changing or not rollout.is_servers_only:
@@ -269,7 +268,7 @@ class Pusher:
         return servers
 
     def read_cluster_yaml(self, states: Mapping[Target, NodeState]) -> Cluster:
-        """Return the settings in cluster.yaml, for which a server fills in what is left out."""
+        """Return the settings in cluster.yaml, with missing values taken from a server's spec."""
         directory = self.cluster.directory
         for server in self.running_servers(states):
             servers_spec = parse_or_none(states[server].confirmed_spec)
@@ -278,7 +277,7 @@ class Pusher:
         return directory.cluster_yaml().parse({})
 
     def renew_user_data(self, plans: Sequence[NodePlan]) -> None:
-        """Have a server write the user-data: one without local edits, if there is one."""
+        """Regenerate the user-data on the server with the fewest local edits."""
         servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
         if not servers:  # all are paused, or have invalid specs
             return
@@ -309,9 +308,10 @@ class Pusher:
     def _push_credentials(
         self, credentials: Credentials, rollout: Rollout, *, is_plan: bool
     ) -> bool:
-        """Return whether they are new. They come before the specs, for a node's first backup.
+        """Store the backup storage's credentials if they are new, and return whether they are.
 
-        Nothing is written before storage that is new, or has new credentials, has been tried.
+        They are stored before the specs, so that a node's first backup can use them. New storage
+        and new credentials are tested before anything is written.
         """
         server = self._best_server(rollout)
         are_new = restic_credentials.are_new(
@@ -333,7 +333,7 @@ class Pusher:
         return are_new
 
     def _push_heartbeat(self, url: Secret | None, rollout: Rollout, *, is_plan: bool) -> bool:
-        """Return whether the heartbeat's address is new."""
+        """Store the heartbeat URL if it is new, and return whether it is."""
         cluster, server = self.cluster, self._best_server(rollout)
         return heartbeat.push_url(
             url,
@@ -358,7 +358,7 @@ class Pusher:
             )
 
     def _keep_nodes(self, states: Mapping[Target, NodeState]) -> dict[Target, NodeState]:
-        """Return the states of the machines that are nodes, and name the others."""
+        """Return the states of the machines that are nodes, and print a notice for the others."""
         nodes = {}
         for machine, state in states.items():
             if state.is_node:
@@ -413,7 +413,7 @@ class Pusher:
         return True
 
     def _find_unlisted_nodes(self, states: Mapping[Target, NodeState]) -> dict[str, str]:
-        """Return their roles by their names, from a ready server if there is one."""
+        """Return the roles of unlisted nodes by name, preferably from a ready server."""
         return find_unlisted_nodes(self.cluster, self.running_servers(states))
 
     def _has_outdated_base(self, plan: NodePlan) -> bool:
@@ -422,9 +422,9 @@ class Pusher:
         return not plan.has_work and (is_new or has_new_keys)
 
     def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:
-        """Go through the nodes. If that stops, say what is left.
+        """Change the nodes in order. If interrupted, print which nodes remain.
 
-        One node always goes first and alone, so that a bad setting reaches no other.
+        The first node is always changed alone, so that a bad setting reaches no other node.
         """
         in_turn = pushes[:1] if _can_run_in_parallel(rollout.plans) else pushes
         try:
@@ -455,7 +455,7 @@ class Pusher:
 
 
 def run(pusher: Pusher, request: PushRequest) -> int:
-    """Push, say how that has ended, and return the exit code; raises as `Pusher.push` does."""
+    """Push, print the result, and return the exit code; raises as `Pusher.push` does."""
     cluster = pusher.cluster
     path = cluster.directory.path
     rollout = pusher.push(request)
@@ -481,7 +481,7 @@ def run(pusher: Pusher, request: PushRequest) -> int:
 
 
 def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:
-    """Add the request's release to the plans; raises RefusedError for an unasked downgrade."""
+    """Add the request's release to the plans; raises RefusedError for an unintended downgrade."""
     if request.find_release is None:
         return list(plans)
     processors = {plan.state.processor for plan in plans}
@@ -501,7 +501,7 @@ def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[Node
     return [with_release(plan, releases) for plan in plans]
 
 
-# -- Decides in which order a push changes the nodes, and whether it changes them in parallel.
+# -- Order of the nodes
 
 
 def _can_run_in_parallel(plans: Sequence[NodePlan]) -> bool:
@@ -513,14 +513,15 @@ def _can_run_in_parallel(plans: Sequence[NodePlan]) -> bool:
 def _in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
     """Return the plans in the order in which they are carried out.
 
-    An interrupted node comes first, then those that are not ready, as they have least to lose. New
-    servers come before all nodes count on them, and former ones after none does. Otherwise a bad
-    setting should meet a worker first; but Consul has to be upgraded on the servers first. If
-    all other nodes follow at once, the first one is a server, as workers ignore some settings.
+    An interrupted node comes first, followed by nodes that are not ready, which have the least to
+    lose. New servers come before the other nodes rely on them, and demoted servers after no node
+    does. Otherwise a bad setting should hit a worker first, except that Consul must be upgraded on
+    the servers first. If all other nodes follow in parallel, the first node is a server, because
+    workers ignore some settings.
 
     The Swarm's leader is the last server whose Engine restarts. It does not hand over its
-    leadership, so the Swarm has none until an election 10 to 20 s later. A server that restarted
-    after it could have won that election, and cause another.
+    leadership, so the Swarm has no leader until an election 10 to 20 s later. A server that
+    restarted after it could have won that election, and would cause another.
     """
     changes_consul = any(
         change.key[0] == "consul" for plan in plans for change in plan.merge.changes
@@ -543,7 +544,7 @@ def _in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
 
 
 def _concerns_only_agent(plan: NodePlan) -> bool:
-    """Whether the node is ready, and gets nothing but settings of the agent's own work."""
+    """Whether the node is ready, and only settings that the agent alone reads are changed."""
     state = plan.state
     if state.status.state != "ready" or plan.takes_node_out:
         return False

@@ -28,7 +28,7 @@ from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
 from nodeagent.spec import editing
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
-MAX_SERIAL = 10**9  # a node that reports a higher one is not believed
+MAX_SERIAL = 10**9  # a higher serial from a node is ignored
 _ID = "[0-9a-f]{1,32}"
 # $1 is the size of the record, which comes on standard input.
 RECORD_SCRIPT = f"""set -eu
@@ -43,14 +43,14 @@ mv {paths.PUSH_SERIALS}.new {paths.PUSH_SERIALS}
 
 @frozen_dataclass
 class Push:
-    """One push. Two copies that reach different servers can give theirs the same serial."""
+    """One push. Two copies that reach different servers can assign the same serial."""
 
     serial: int = 0
     id: str = ""  # tells such pushes apart; in the directory, "" stands for all with this serial
     owner: str = ""
 
     def follows(self, other: Push) -> bool:
-        """Whether a directory whose last push is this one has seen the other."""
+        """Whether a directory whose last push is this one has seen `other`."""
         if self.serial == other.serial:
             return self.id in ("", other.id)
         return self.serial > other.serial
@@ -92,9 +92,10 @@ def refuse_outdated_copy(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> N
 def _overridden_pushes(
     cluster: RemoteCluster, plans: Sequence[NodePlan]
 ) -> Iterator[tuple[Push, str, str]]:
-    """Yield the earlier pushes whose work differs from the directory, each with a node and how.
+    """Yield each earlier push that the directory disagrees with, the node, and the difference.
 
-    That includes what is not changed now: with a new serial, this copy could change it later.
+    This includes settings that are not changed now: with a new serial, this copy could change them
+    later.
     """
     for plan in plans:
         last_pushes = _parse(plan.state.changed_json)
@@ -110,9 +111,10 @@ def _overridden_pushes(
 
 
 def begin_serial(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLock) -> Push:
-    """Give this push its serial, and return it. Call `check` first; raises HostError.
+    """Assign a serial to this push, and return it; raises HostError.
 
-    If no setting changes, the directory only gets the serial of the last push.
+    Call `refuse_outdated_copy` first. If no setting changes, the directory only receives the serial
+    of the last push.
     """
     directory = cluster.directory
     by_node = _servers_record(plans)
@@ -136,9 +138,10 @@ def begin_serial(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLo
 
 
 def pushed_keys(directory: ClusterDirectory, plan: NodePlan) -> list[str]:
-    """Return the dotted keys of the settings that a node is to have from this push.
+    """Return the dotted keys of the settings that this push sets on a node.
 
-    A new machine was installed with those in its own file, so the first push takes them over.
+    A new machine was installed with the settings in its own file, so the first push records those
+    too.
     """
     merge = plan.merge
     keys = [editing.dotted(key) for key in merge.pushed_keys]
@@ -154,7 +157,7 @@ def pushed_keys(directory: ClusterDirectory, plan: NodePlan) -> list[str]:
 
 
 def changed_text(directory: ClusterDirectory, plan: NodePlan, push: Push) -> str:
-    """Return the text for paths.PUSH_CHANGED on a node that has got its plan from this push."""
+    """Return the new content of paths.PUSH_CHANGED for a node that this push has changed."""
     pushed = dict.fromkeys(pushed_keys(directory, plan), push)
     return json_records.dump(_LastPushes(_parse(plan.state.changed_json) | pushed))
 
@@ -181,7 +184,7 @@ def _file(directory: ClusterDirectory) -> Path:
 
 
 def _servers_record(plans: Sequence[NodePlan]) -> dict[str, Push]:
-    """Return the last push that was meant for each node. A server that was down lacks some."""
+    """Return the last push for each node, from all servers: one that was down may lack some."""
     merged: dict[str, Push] = {}
     for plan in plans:
         if plan.machine.role == "server":

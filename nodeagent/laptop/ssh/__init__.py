@@ -1,1 +1,1 @@
-"""Reaches a cluster's machines, checks who they are, and reads their state."""
+"""Connects to a cluster's machines, verifies their identity, and reads their state."""

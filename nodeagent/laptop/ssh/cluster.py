@@ -1,4 +1,8 @@
-"""The machines that a cluster's directory lists, and nodeagent's verbs on them."""
+"""Runs nodeagent's commands on the machines in a cluster directory, and finds one that answers.
+
+The machines may run an earlier release. Callers therefore send only options that 0.2.0 accepts,
+under the names that they had there, and rely only on the JSON keys that it prints.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,6 @@ from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode
 
-# -- Reaches the machines that a cluster's directory lists.
-
 T = TypeVar("T")
 RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
@@ -40,11 +42,11 @@ log = logging.getLogger(__name__)
 
 @frozen_dataclass
 class RemoteCluster:
-    """A cluster as its owner's computer sees it; `say` prints a line of progress."""
+    """A cluster as seen from the user's computer; `say` prints a line of progress."""
 
     directory: ClusterDirectory
-    machines: tuple[Target, ...]  # as in its list
-    client: RemoteShell  # only for `shell`, which checks whom it reaches
+    machines: tuple[Target, ...]  # as in machines.txt
+    client: RemoteShell  # unchecked: use `shell`, which verifies each machine
     clock: Clock
     say: Callable[[str], None]
     say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
@@ -69,7 +71,7 @@ class RemoteCluster:
         return next(by_address, None) or self.find_machine(node.name)
 
     def machine(self, name: str) -> Target:
-        """Return the machine of this name; raises UsageError if the list has none."""
+        """Return the machine with this name; raises UsageError if it is not listed."""
         machine = self.find_machine(name)
         if machine is not None:
             return machine
@@ -77,7 +79,7 @@ class RemoteCluster:
         raise UsageError(f"{self.directory.machines_file} has no {name}; it has {names}")
 
     def connect(self, left_out: Sequence[Target] = ()) -> None:
-        """Log in to all other machines in parallel, for a verb that would reach them one by one."""
+        """Log in to all machines except `left_out` in parallel, to save time later."""
         machines = [machine for machine in self.machines if machine not in left_out]
         self.on_each(lambda machine: self.shell.connect(machine.ssh), machines)
 
@@ -95,14 +97,8 @@ class RemoteCluster:
         return dict(zip(machines, in_parallel(attempt, machines), strict=True))
 
 
-# -- Runs nodeagent's verbs on a cluster's machines, and finds a machine that answers.
-#
-# The machines may have an earlier release. So callers send only options that 0.2.0 knows, under the
-# names that they had there, and need only the JSON keys that it prints.
-
-
 class RemoteCommandFailed(HostError):
-    """SSH works, but the command there has failed. An error keeps the exit code that it had."""
+    """SSH works, but the remote command failed. If its exit code means an error, it is kept."""
 
     def __init__(self, machine: Target, cause: str, exit_code: int = Exit.WAITING) -> None:
         super().__init__("run nodeagent on", machine.name, cause[:MAX_MESSAGE_CHARACTERS])
@@ -110,7 +106,7 @@ class RemoteCommandFailed(HostError):
             self.exit_code = Exit(exit_code)
 
     def __str__(self) -> str:
-        """Say first where it was, since any command in the message is meant for that machine."""
+        """Begin with the machine's name, because any command in the message must be run there."""
         return f"on {self.target}: {one_line(self.cause)}"
 
 
@@ -148,10 +144,10 @@ def query_json(
     stdin: bytes = b"",
     timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> T:
-    """Run a verb with `--json`, and return what `parse` makes of its output.
+    """Run a command with `--json`, and return its output as parsed by `parse`.
 
-    The exit code does not count, since `status` and `diagnose` report a state with it. Raises
-    RemoteCommandFailed if the output is not JSON, or if `parse` fails on its shape.
+    The exit code is ignored, because `status` and `diagnose` use it to report a state. Raises
+    RemoteCommandFailed if the output is not JSON, or if `parse` rejects it.
     """
     result = cluster.shell.call(
         machine.ssh, RUN_NODEAGENT, *words, "--json", stdin=stdin, timeout_s=timeout_s
@@ -166,9 +162,9 @@ def query_json(
 
 
 def run_command(cluster: RemoteCluster, machine: Target, *words: str) -> str:
-    """Run a verb that may change something, on this machine only; return its output.
+    """Run a command that may change something, on this machine only; return its output.
 
-    Raises RemoteCommandFailed with the verb's exit code, and HostError if the connection fails.
+    Raises RemoteCommandFailed with the command's exit code, or HostError if the connection fails.
     """
     result = _call_command(cluster, machine, words)
     if result.exit_code != 0:
@@ -191,7 +187,7 @@ def follow_command(
     stdin: IO[bytes] | None = None,
     reword: Callable[[str], str] = str,
 ) -> int:
-    """Run a verb that takes long, print each of its lines as it comes, and return its exit code."""
+    """Run a long-running command, print its output line by line, and return its exit code."""
     show = print if "--json" in words else cluster.say
 
     def attach(output: BinaryIO) -> int:
@@ -216,7 +212,7 @@ def _call_command(cluster: RemoteCluster, machine: Target, words: Sequence[str])
 
 
 def may_have_begun(machine: Target, command: str, error: HostError) -> HostError:
-    """Return the error for a command whose connection has failed, and that is not repeated."""
+    """Return the error for a lost connection during a command that must not be retried."""
     if isinstance(error, WrongMachine):  # it was not sent
         return error
     hints = [error.hint] if error.hint else []
@@ -231,7 +227,7 @@ def _failure(machine: Target, result: RemoteResult) -> RemoteCommandFailed:
 
 
 def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:
-    """Print what a verb has printed on a machine, so that its paths and commands are in context."""
+    """Print a command's output under the machine's name, to which its paths and commands apply."""
     lines = [relayed_line(line) for line in output.splitlines()]
     if len(lines) == 1:
         cluster.say(f"on {machine.name}: {lines[0]}")
@@ -246,11 +242,11 @@ def servers_first(machines: Sequence[Target]) -> list[Target]:
 
 
 def first_answer(ask: Callable[[Target], T], machines: Sequence[Target]) -> tuple[Target, T]:
-    """Return the first machine for which `ask` raises no HostError, and what it has returned.
+    """Return the first machine for which `ask` raises no HostError, and its answer.
 
     The first of `machines` is asked alone, then the other servers together, then the workers. Each
-    group begins when those before it have failed, or have had their head start. So `ask` may run on
-    several machines, and must only read. Raises NoMachineAnswers.
+    group starts when the earlier groups have failed or have used up their head start. `ask` may
+    therefore run on several machines, and must be read-only. Raises NoMachineAnswers.
     """
     first, others = machines[:1], machines[1:]
     servers = [machine for machine in others if machine.role == "server"]
@@ -288,7 +284,7 @@ def _late_answer_of_server(pending: dict[Future[T], Target]) -> tuple[Target, T]
 
 
 def _warn_of_wrong_machines(errors: Iterable[HostError]) -> None:
-    """Name the wrong lines in the list, which the answer of another machine would hide."""
+    """Warn about wrong lines in machines.txt, which another machine's answer would hide."""
     for error in errors:
         if isinstance(error, WrongMachine):
             log.warning("%s", error)

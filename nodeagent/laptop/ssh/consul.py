@@ -1,4 +1,4 @@
-"""Consul's keys and sessions, from the owner's computer: through a server of any release."""
+"""Reads and writes Consul's keys and sessions over SSH, through a server of any release."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SCRIPT = script_for(on_node.ask_consul)
 
 
 class NoLeader(HostError):
-    """Each server that answers says that its Consul has no leader, or does not run."""
+    """On every server that answers, Consul has no leader or is not running."""
 
 
 @frozen_dataclass
@@ -34,7 +34,7 @@ class _Answer:
 
 @dataclass
 class RemoteConsul:
-    """Its methods ask one server after another, and raise HostError if none answers."""
+    """A Consul client that tries one server after another, and raises HostError if none answers."""
 
     cluster: RemoteCluster
     servers: list[Target]
@@ -46,7 +46,7 @@ class RemoteConsul:
         return {result["KV"]["Key"]: Entry.from_api(result["KV"]) for result in results}
 
     def transact(self, *ops: Op) -> bool:
-        """Return False if a check has failed."""
+        """Run a transaction; return False if one of its checks fails."""
         return self._put("txn", [op.to_json() for op in ops], refusal=409) is not None
 
     def create_session(self, name: str, ttl_s: int) -> str:

@@ -1,4 +1,4 @@
-"""What `bootstrap`, `adopt` and `push` do on one machine over SSH: inspect, install and wait."""
+"""Inspects machines over SSH, installs nodeagent on them, and waits until they are ready."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec.spec import Role
 
-PROGRESS_INTERVAL_S = 5.0  # at least, between two reports of a node that is not ready
+PROGRESS_INTERVAL_S = 5.0  # the minimum between two reports about a node that is not ready
 MAX_MESSAGE_LENGTH = 600  # of a node's status
-# cloud-init may still be installing packages, and would run the script concurrently with this.
-# Its own command takes half a second to say that it has ended.
+# cloud-init may still be installing packages, and would run the same script concurrently. The files
+# are tested first because `cloud-init status` takes half a second even when it has finished.
 INSTALL_SCRIPT = f"""
 ! [ -e {paths.CLOUD_INIT_ENABLED} ] || [ -e {paths.CLOUD_INIT_RESULT} ] ||
     cloud-init status --wait >/dev/null || :
 tar -x --no-same-owner -C / && exec sh {paths.CLOUD_INIT_SCRIPT}
 """
-# Stores standard input as the file $1 if its SHA-256 is $2. An incomplete upload never gets that
-# name, by which other machines request it.
+# Stores standard input as the file $1 if its SHA-256 is $2. Other machines request the file by that
+# name, so an incomplete upload must never have it.
 UPLOAD_SCRIPT = """
 mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
 APT_ERROR_SCRIPT = f"grep -s -m1 '^E: ' {paths.PACKAGES_PENDING} || :"
-_NO_ROUTE_FROM_HERE = "Network is unreachable"  # which no machine's boot changes
+_NO_ROUTE_FROM_HERE = "Network is unreachable"  # waiting for a boot does not help
 _IF_LOGIN_IS_WRONG = "if that login is wrong, press Ctrl-C and correct it"
 STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
 
@@ -66,17 +66,17 @@ class _StepStatus:
 
 @frozen_dataclass
 class NodeStatus:
-    """The part of a node's `status --json` that is needed here; every release has it."""
+    """The fields of a node's `status --json` that are needed here; every release prints them."""
 
     state: str = ""  # ready, waiting, blocked and so on; "": unknown
     message: Annotated[str, json_records.Key("sentence")] = ""
     is_running: bool = False  # whether the agent runs
-    step: str = ""  # the one that the message is about
+    step: str = ""  # the step that the message is about
     steps: Mapping[str, _StepStatus] = field(default_factory=dict)
 
     @property
     def is_stuck(self) -> bool:
-        """Whether it needs its owner. Only Consul's step fails for a cause outside the cluster."""
+        """Whether the user must act. Only the step `consul` fails for an external reason."""
         return self.state == "blocked" or self.steps.get("consul", _StepStatus()).state == "failing"
 
     @property
@@ -88,7 +88,7 @@ class NodeStatus:
 
     @classmethod
     def parse(cls, text: str) -> NodeStatus:
-        """Read a node's answer; the state is unknown if it is anything else."""
+        """Parse a node's answer; the state is unknown if the text is not a status."""
         status = json_records.parse(cls, text) or cls()
         if not status.is_running:
             return cls(message="nodeagent is not running")
@@ -110,24 +110,24 @@ class NotReady(HostError):
 
 @frozen_dataclass
 class SshInstaller:
-    """Works on machines over SSH; `say` prints a line of progress."""
+    """Inspects, installs and waits for machines over SSH; `say` prints a line of progress."""
 
     shell: RemoteShell
     clock: Clock
     say: Callable[[str], None]
-    #: Returns a node's status message as it is shown here.
+    #: Rewrites a node's status message for display on the user's computer.
     reword: Callable[[Target, str], str] = lambda _target, message: message
     _last_progress: dict[str, str] = field(default_factory=dict)  # by the machine's name
 
-    # -- inspecting
+    # -- Inspection
 
     def inspect_all(
         self, targets: Sequence[Target], *, waits: bool = True
     ) -> dict[str, MachineFacts]:
-        """Return the facts about each machine by its name; it `waits` for those that may boot.
+        """Return each machine's facts by its name. With `waits`, wait for machines to boot.
 
-        Raises one HostKeyMismatch for all machines whose host key has changed, with the commands
-        that remove the old keys.
+        If host keys have changed, raises a single HostKeyMismatch for all affected machines, with
+        the commands that remove the old keys.
         """
         facts: dict[str, MachineFacts] = {}
         key_errors: list[HostKeyMismatch] = []
@@ -190,7 +190,7 @@ class SshInstaller:
         )
 
     def inspect_reachable(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
-        """Return the facts about those of these machines that answer at the first attempt."""
+        """Return the facts of the machines that answer at the first attempt."""
         facts: dict[str, MachineFacts] = {}
 
         def inspect_one(target: Target) -> None:
@@ -201,10 +201,10 @@ class SshInstaller:
         in_parallel(inspect_one, targets)
         return facts
 
-    # -- installing
+    # -- Installation
 
     def upload(self, target: Target, file: Path, destination: Path, digest: str) -> None:
-        """Upload a file with this SHA-256 to a machine, unless it is there."""
+        """Upload a file with this SHA-256 to a machine, unless it is already there."""
         present = self.shell.run(
             target.ssh, 'sha256sum <"$1" || :', str(destination), timeout_s=COMMAND_TIMEOUT_S
         )
@@ -224,10 +224,10 @@ class SshInstaller:
     def install_all(
         self, targets: Sequence[Target], files: Mapping[str, Sequence[StagedFile]]
     ) -> None:
-        """Install these nodes at once, each from the files under its name.
+        """Install these nodes in parallel, each from its entry in `files`.
 
-        A failure is shown when it happens, and raised when the others have ended: apt is not to be
-        cut off.
+        A failure is printed immediately, but raised only when the other installations have
+        finished, so that apt is not interrupted.
         """
 
         def install_one(target: Target) -> None:
@@ -240,9 +240,9 @@ class SshInstaller:
         in_parallel(install_one, targets)
 
     def install(self, target: Target, files: Iterable[StagedFile]) -> None:
-        """Install a node from these files, and from any that an earlier call has left.
+        """Install a node from these files, and from any that an earlier call left behind.
 
-        The agent starts while apt is still at work, so its progress is reported meanwhile.
+        The agent starts while apt is still running, so its progress is reported in the meantime.
         """
         self.say(Progress.of(target.name, f"install nodeagent as a {target.role}"))
         content = tar_archive(files).reveal().encode("latin-1")
@@ -269,7 +269,7 @@ class SshInstaller:
             raise HostError("install nodeagent on", target.name, cause, hint)
 
     def _report_apt_error(self, target: Target, last_error: str) -> str:
-        """Return why apt has to try again, and say it if that is new. The status may hide it."""
+        """Return apt's last error, and print it if it is new. The status may not show it."""
         output = self.shell.run(target.ssh, APT_ERROR_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
         error = redact(one_line(output.strip()[:MAX_MESSAGE_LENGTH]))
         if error not in ("", last_error):
@@ -277,10 +277,11 @@ class SshInstaller:
         return error or last_error
 
     def wait_ready(self, targets: Sequence[Target]) -> None:
-        """Return when all these nodes are ready.
+        """Wait until all these nodes are ready.
 
-        Raises NotReady for one that is not after `READY_TIMEOUT_S`, or that is stuck at one step
-        for `BLOCKED_TIMEOUT_S`. The others may be waiting for that node, so their waits end too.
+        Raises NotReady if a node is not ready after `READY_TIMEOUT_S`, or is stuck at one step for
+        `BLOCKED_TIMEOUT_S`. The other nodes may depend on that node, so they are no longer waited
+        for.
         """
         errors: list[NotReady] = []
         in_parallel(lambda target: self._wait_one_ready(target, errors), targets)
@@ -306,9 +307,9 @@ class SshInstaller:
         self.say(Progress.of(target.name, "not ready"))  # in place of the error's own text
 
     def watch_status(self, target: Target, timeout_s: float) -> Iterator[NodeStatus]:
-        """Yield the node's status as soon as it is ready, and else every few seconds.
+        """Yield the node's status as soon as it is ready, and otherwise every few seconds.
 
-        There is at least one. If the caller goes on waiting, a new message is reported.
+        At least one status is yielded. If the caller keeps waiting, each new message is printed.
         """
         for waited_s in polling.attempts(self.clock, interval_s=0.5, timeout_s=timeout_s):
             status = self.read_status(target, _progress_interval_s(waited_s))
@@ -316,7 +317,7 @@ class SshInstaller:
             self._report_progress(target, status)
 
     def read_status(self, target: Target, wait_s: float = 1.0) -> NodeStatus:
-        """Return the status once the node is ready, or after `wait_s`; or why there is none."""
+        """Return the status when the node is ready or after `wait_s`; errors are its message."""
         try:
             answer = self.shell.call(
                 target.ssh, STATUS_SCRIPT, f"{wait_s:.1f}", timeout_s=READY_TIMEOUT_S
@@ -336,10 +337,10 @@ class SshInstaller:
             self.say(Progress.of(target.name, status.message))
 
     def fetch_user_data(self, server: Target, role: Role) -> str:
-        """Return the user-data that a running server generates for further machines of this role.
+        """Return the user-data that a running server generates for new machines of this role.
 
         The server knows what has changed since the cluster was created: servers, keys and versions.
-        Raises HostError if it answers with anything else.
+        Raises HostError if its answer is not user-data.
         """
         script = 'nodeagent user-data --role "$1"'
         for _ in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=LOGIN_TIMEOUT_S):
@@ -362,12 +363,12 @@ def _root_denied_error(target: Target, error: LoginError) -> LoginError:
 
 
 def _progress_interval_s(waited_s: float) -> float:
-    """Return the time until the next report. Each one starts a program, so a slow node gets few."""
+    """Return the time until the next report. Each starts a process, so slow nodes get fewer."""
     return max(PROGRESS_INTERVAL_S, waited_s / 5)
 
 
 def parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
-    """Return the files in a server's user-data; raises HostError where it sent something else."""
+    """Return the files in a server's user-data; raises HostError if the text is not user-data."""
     try:
         return parse_files(user_data)
     except (SpecError, LookupError, TypeError, ValueError) as error:
@@ -380,7 +381,7 @@ def failure_cause(result: RemoteResult) -> str:
 
 
 def relayed_line(line: str) -> str:
-    """Return a line of a node's output as it is printed here, behind that node's name."""
+    """Return a line of a node's output, sanitised for printing after the node's name."""
     return one_line(line).removeprefix("nodeagent: ")
 
 

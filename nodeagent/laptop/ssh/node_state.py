@@ -1,4 +1,4 @@
-"""Reads what `push`, `remove` and `uninstall` have to know of each machine before they act."""
+"""Reads the state of each machine, which commands such as `push` need before they act."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ SWARM_SCRIPT = script_for(on_node.swarm_listing)
 
 @frozen_dataclass
 class NodeState:
-    """What a machine reports. A text is "" if the machine has no such file."""
+    """What a machine reports. A field with a file's text is "" if the file does not exist."""
 
     processor: str
     is_installed: bool
     spec: str = field(repr=False)
-    hostname: str = ""  # by which the cluster knows it; the list may have another name
+    hostname: str = ""  # its name in the cluster; machines.txt may use another
     pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
     old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
     installed_digests: str = ""
-    changed_json: str = ""  # these two are for `laptop/push/lock.py`
+    changed_json: str = ""  # these two are for `laptop/push/serial.py`
     serials_json: str = ""
     is_drained_by_push: bool = False
     backup_bytes: int = 0
@@ -70,7 +70,7 @@ class NodeState:
 
     @property
     def confirmed_spec(self) -> str:
-        """Its spec, but for what an interrupted push has written and not seen to work."""
+        """The node's spec, ignoring what an interrupted push has written but not verified."""
         is_unconfirmed = (
             self.is_push_unfinished and spec_digest(self.spec) in self.installed_digests
         )
@@ -78,7 +78,7 @@ class NodeState:
 
     @property
     def is_server(self) -> bool:
-        """Whether it says that it is a server now, whatever the list says."""
+        """Whether the node's own spec makes it a server, regardless of machines.txt."""
         return top_level_value(self.confirmed_spec, "role") in ("server", "manager")
 
     @property
@@ -105,7 +105,7 @@ class NodeState:
 
 @frozen_dataclass
 class SwarmReport:
-    """The Swarm's objects as the Engine's API has them; none if it is down, or has no leader."""
+    """The Swarm's objects from the Engine's API; empty if the Engine is down or has no leader."""
 
     nodes: tuple[JsonObject, ...] = ()
     services: tuple[JsonObject, ...] = ()
@@ -114,7 +114,7 @@ class SwarmReport:
 
     @property
     def listing(self) -> SwarmListing:
-        """Raises HostError if they have another shape."""
+        """The parsed objects; raises HostError if they are malformed."""
         try:
             return SwarmListing(
                 [parse_swarm_service(service) for service in self.services],
@@ -133,9 +133,9 @@ def spec_digest(text: str) -> str:
 def read_states(
     cluster: RemoteCluster, machines: Sequence[Target]
 ) -> dict[Target, NodeState | HostError]:
-    """Return the state of each of these machines, or why it could not be read.
+    """Return the state of each of these machines, or the error that prevented reading it.
 
-    The nodes that an interrupted command has left drained are named.
+    Prints a notice for each node that an interrupted command has left drained.
     """
 
     answers = cluster.on_each(
@@ -168,7 +168,7 @@ def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
 def read_required_states(
     cluster: RemoteCluster, left_out: Sequence[str]
 ) -> dict[Target, NodeState]:
-    """Return the states of all listed machines but these; raises RefusedError if one is missing."""
+    """Return the states of all machines except `left_out`; raises RefusedError if one fails."""
     excluded = [cluster.machine(name) for name in left_out]
     machines = [machine for machine in cluster.machines if machine not in excluded]
     states = {}

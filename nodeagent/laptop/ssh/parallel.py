@@ -1,4 +1,4 @@
-"""How the laptop's verbs work on machines: on several at a time, and with which timeouts."""
+"""Runs an action on several machines in parallel, and defines the timeouts for work over SSH."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from typing import TypeVar
 
 from nodeagent.laptop.machines.machine_list import Target
 
-# -- Works on several machines at a time, for all of the laptop's verbs.
-
 MAX_PARALLEL = 16  # machines
 HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
-CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
+CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup that runs the user's commands can take hours
 READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
-# A block can end by itself, as when an address comes late, or while Consul caches a token as
-# unknown (30 s).
+# A node can become unblocked without help, for example when an address is assigned late, or when
+# Consul stops caching a token as unknown (30 s).
 BLOCKED_TIMEOUT_S = 60.0
 LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
 ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
@@ -23,7 +21,7 @@ RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all a
 COMMAND_TIMEOUT_S = 60.0  # for a read-only command
 PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --timeout`
 INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
-SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
+SCRIPT_TIMEOUT_S = 900.0  # longer than the timeout of `nodeagent leave`
 T = TypeVar("T")
 
 

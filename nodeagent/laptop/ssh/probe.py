@@ -1,7 +1,8 @@
-"""Finds out with real packets whether machines reach each other on the ports that they will need.
+"""Tests with real packets whether machines can reach each other on the cluster's ports.
 
-`bootstrap`, `add` and `adopt` ask before their first change. machine/network/port_probe.py runs on
-each machine meanwhile. What it cannot judge is called unknown, and stops nothing.
+`bootstrap`, `add` and `adopt` run the probe before their first change. It starts
+machine/network/port_probe.py on each machine. An inconclusive result is reported as unknown, and
+does not stop the command.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from nodeagent.machine.protocols import Clock, RemoteSession, RemoteShell
 from nodeagent.spec.keys import Cluster
 
 SCRIPT = 'exec python3 -c "$@"'
-MAX_NEIGHBOURS = 8  # to which one machine sends, besides the servers; so up to nine try all pairs
+MAX_NEIGHBOURS = 8  # tested by each machine, besides the servers; all pairs for up to nine
 ROUNDS = 4  # at most. UDP needs two: one sends it, and the next shows what has arrived
 ROUND_INTERVAL_S = 1.0  # after the second one
 MAX_LINES = 4  # of pairs in a refusal
@@ -29,7 +30,7 @@ MAX_LINES = 4  # of pairs in a refusal
 class ProbePort(NamedTuple):
     protocol: str  # tcp | udp
     number: int
-    is_for_servers: bool = False  # only they listen on it
+    is_for_servers: bool = False  # only servers listen on it
 
     def __str__(self) -> str:
         return f"{self.protocol}/{self.number}"
@@ -74,20 +75,20 @@ def swarm_ports(cluster: Cluster, vxlan_port: int | None) -> list[ProbePort]:
 
 @frozen_dataclass
 class Probe:
-    """One probe between these machines, which have their cluster addresses."""
+    """One probe between these machines, whose cluster addresses must be known."""
 
     shell: RemoteShell
     clock: Clock
     machines: Sequence[Target]
     ports: Sequence[ProbePort]
-    #: The names of those that are nodes already. Their daemons would log our packets as errors, so
-    #: only the agent's port is tried there.
+    #: The names of the machines that are already nodes. Their daemons would log our packets as
+    #: errors, so only the agent's port is tested there.
     nodes: Collection[str] = ()
-    #: The names of those whose own firewall opens only once the new machines are installed.
+    #: The names of the machines whose own firewall opens only once the new machines are installed.
     filtered: Collection[str] = ()
 
     def run(self) -> list[str]:
-        """Return the lines that say what was found; raises RefusedError if packets do not pass."""
+        """Return lines that describe the result; raises RefusedError if packets are blocked."""
         routes = list(self._routes())
         if not routes:
             return []
@@ -134,7 +135,7 @@ class Probe:
     def _try(
         self, routes: Sequence[ProbeRoute], sessions: Mapping[str, RemoteSession]
     ) -> tuple[list[ProbeRoute], list[ProbeRoute]]:
-        """Return the routes on which no packets pass, and those of which that is unknown."""
+        """Return the blocked routes, and the routes with an unknown result."""
         listening = answers = self._ask(sessions, self.machines)
         silent = list(routes)
         for number in range(ROUNDS):
@@ -150,7 +151,7 @@ class Probe:
     def _ask(
         self, sessions: Mapping[str, RemoteSession], machines: Sequence[Target]
     ) -> dict[str, list[object]]:
-        """Return the next answer of each machine; none for one whose probe does not run."""
+        """Return the next answer of each machine, omitting machines whose probe is not running."""
         answers = {}
 
         def ask(machine: Target) -> None:
@@ -165,7 +166,7 @@ class Probe:
     def _can_judge(
         self, route: ProbeRoute, listening: Mapping[str, list[object]], answers: Collection[str]
     ) -> bool:
-        """Whether a packet that has not arrived shows that it cannot."""
+        """Whether a missing packet proves that the route is blocked."""
         sender, receiver = route.sender.name, route.receiver.name
         if receiver in self.filtered or sender not in answers or receiver not in answers:
             return False

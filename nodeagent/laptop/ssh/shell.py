@@ -1,11 +1,11 @@
-"""The shell through which every verb reaches a cluster's machines, and only those.
+"""The shell through which every command reaches a cluster's machines, and no other machines.
 
-Before the first command on a connection, it asks the machine who it is. A node has to be of the
-directory's cluster, by that cluster's name and by a fingerprint of its keys, and it has to be the
-machine that its line in machines.txt names. Any other gets no command.
+Before the first command on a connection, it asks the machine for its identity. A node must belong
+to the directory's cluster, judged by the cluster's name and a fingerprint of its keys, and it must
+be the machine that its line in machines.txt describes. Otherwise no command is sent.
 
-This guards against accidents, such as swapped logins or a copied directory. Against a machine that
-lies, there is only its SSH host key.
+This guards against accidents, such as swapped logins or a copied directory. The only protection
+against a machine that lies is its SSH host key.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ IDENTITY_SCRIPT = script_for(remote_programs.identity)
 
 @frozen_dataclass
 class MachineIdentity:
-    """What a machine says of itself. A text is "" if it has no such file."""
+    """What a machine reports about itself. A file's text is "" if the file does not exist."""
 
     hostname: str
     addresses: tuple[str, ...] = ()
@@ -85,7 +85,7 @@ class CheckedShell:
     ) -> None:
         """`say` reports new host keys.
 
-        With `accepts_new_machines`, one that is no node may have any name: it is to be installed.
+        With `accepts_new_machines`, a machine that is not yet a node may have any name.
         """
         self._client = client
         self._directory = directory
@@ -147,27 +147,27 @@ class CheckedShell:
         return self._client.is_port_reachable(machine, port)
 
     def connect(self, machine: str) -> None:
-        """Log in ahead of the first command, which then raises any error without another wait."""
+        """Log in early. Any error is raised by the first command, without a second wait."""
         try:
             self._identity(machine)
         except HostError as error:
             self._connect_errors[machine] = error
 
     def add_targets(self, targets: Iterable[Target]) -> None:
-        """Tell it of machines that the list may lack: for their names, and to ask for the CA."""
+        """Register machines that may be unlisted, for messages and as sources of the CA."""
         self._targets = self._targets | {target.ssh: target for target in targets}
 
     def record_fingerprints(self) -> None:
-        """Write those of the accepted servers to the directory, which then accepts no others."""
+        """Save the accepted servers' fingerprints, so that the directory accepts no others."""
         if self._learned:
             self._directory.record_fingerprints(self._learned)
 
     @property
     def _known(self) -> Fingerprints:
-        """Those of the cluster: what the directory has, and what its servers have added so far."""
+        """The cluster's fingerprints, from the directory and from the servers asked so far."""
         return self._recorded | self._learned
 
-    # -- the directory, as it was before the first command
+    # -- Cached directory contents
 
     @cached_property
     def _listed(self) -> tuple[Target, ...]:
@@ -186,7 +186,7 @@ class CheckedShell:
 
     @cached_property
     def _cluster_name(self) -> str:
-        """It is "" if cluster.yaml cannot be read and the fingerprints have to do."""
+        """The cluster's name; "" if cluster.yaml is unreadable, so only fingerprints count."""
         if self._recorded and self._directory.cluster_yaml().content is None:
             return ""
         return self._directory.cluster_name()
@@ -196,7 +196,7 @@ class CheckedShell:
         is_described = bool(self._listed and self._directory.cluster_yaml().content)
         return bool(self._recorded) or (is_described and not self._directory.has_security_off())
 
-    # -- asking
+    # -- Fetching identities
 
     @contextlib.contextmanager
     def _checked(self, login: str) -> Iterator[None]:
@@ -208,7 +208,7 @@ class CheckedShell:
             raise
 
     def _identity(self, login: str) -> MachineIdentity:
-        """Return who answers at this login, and report a host key that is new; raises HostError."""
+        """Return the identity at this login, and report a new host key; raises HostError."""
         with self._login_locks.setdefault(login, threading.Lock()):
             identity = self._identities.get(login)
             if identity is not None:
@@ -233,7 +233,7 @@ class CheckedShell:
             return self._targets[login].name
         return next((line.name for line in self._lines(login)), login)
 
-    # -- judging
+    # -- Identity checks
 
     def _check(self, login: str) -> None:
         identity = self._identity(login)
@@ -270,7 +270,7 @@ class CheckedShell:
             raise WrongMachine(self._name(login), problem, f"correct its line in {places}")
 
     def _is_machine_of(self, line: Target, identity: MachineIdentity) -> bool:
-        """Whether a line means this machine: by its name, or by its address if it was renamed."""
+        """Whether a line describes this machine: by name, or by address if it was renamed."""
         if short_hostname(line.name) in identity.names:
             return True
         if any(short_hostname(other.name) == identity.name for other in self._listed):
@@ -296,7 +296,7 @@ class CheckedShell:
             raise self._other_keys_error(login, is_worker=is_worker)
 
     def _learn(self, login: str, identity: MachineIdentity) -> None:
-        """Take a server's word for the CA. A directory without fingerprints trusts the first."""
+        """Accept the CA that a server reports. Without any fingerprints, trust the first server."""
         offered = frozenset(identity.fingerprints)
         is_listed_worker = any(line.role == "worker" for line in self._lines(login))
         if is_listed_worker or not has_key_fingerprint(offered):
@@ -322,7 +322,7 @@ class CheckedShell:
                         self._learn(server.ssh, identity)
             self._has_asked_servers = True
 
-    # -- messages
+    # -- Error messages
 
     @property
     def _cluster_yaml_path(self) -> str:
@@ -350,7 +350,7 @@ class CheckedShell:
 
 
 def _ask_identity(client: RemoteShell, login: str) -> MachineIdentity:
-    """Return who answers at this login; raises HostError."""
+    """Return the identity of the machine at this login; raises HostError."""
     result = client.call(login, "python3 -", stdin=IDENTITY_SCRIPT.encode(), timeout_s=TIMEOUT_S)
     if result.exit_code != 0:
         raise HostError("inspect", login, one_line(result.last_line[:200]))
