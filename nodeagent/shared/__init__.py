@@ -1,1 +1,1 @@
-"""What the agent, `diagnose` and the commands on a laptop know alike."""
+"""Code that the agent, `diagnose` and the commands on your computer have in common."""

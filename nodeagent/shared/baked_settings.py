@@ -1,8 +1,8 @@
 """The settings that an image was baked with: `bake` records them, and `bootstrap` uses them.
 
-A node undoes what its spec does not ask for. Without this record, a cluster whose file does not
-repeat the image's settings would remove the baked options from its Engines, and download another
-Consul.
+A node reverts whatever its spec does not ask for. Without this record, a cluster whose file does
+not repeat the image's settings would remove the baked options from its Engines, and download a
+different Consul.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Parses and compares versions of Consul: the one that runs, and the one in the spec."""
+"""Parses and compares Consul versions: the running version, and the version in the spec."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def is_at_least(running: str, version: Version) -> bool:
 
 
 def is_upgrade(consul: Consul, running: str) -> bool:
-    """Whether the spec asks for a newer version than the one that runs."""
+    """Whether the spec asks for a newer version than the running one."""
     target = requested_version(consul)
     own = parse(running)
     return target is not None and own is not None and target > own

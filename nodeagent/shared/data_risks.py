@@ -1,7 +1,7 @@
-"""Finds the services whose data is at risk, or is left behind. It has no side effects.
+"""Finds the services whose data is at risk, or has been left behind. It has no side effects.
 
-`status` and `diagnose` both ask it. That a service could start away from its data is the subject of
-disruption.py.
+`status` and `diagnose` both use it. Whether a service could start on a node without its data is
+decided in disruption.py.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ CONCURRENT_LABEL = "nodeagent.concurrent"
 
 @frozen_dataclass
 class DataRisk:
-    """What a service's spec allows, and would lose or mix up its data."""
+    """A setting in a service's spec that could lose or mix up its data."""
 
     kind: Literal["start-first", "replicas", "ambiguous-name"]
     service: str
-    subject: str  # a mount, as `describe_mount` has it; or the name
-    services: tuple[str, ...] = ()  # that have the name
+    subject: str  # a mount, as `describe_mount` formats it; or the ambiguous name
+    services: tuple[str, ...] = ()  # the services that share that name
 
     @property
     def message(self) -> str:
@@ -41,7 +41,7 @@ class DataRisk:
 
 
 def find_risks(services: Sequence[SwarmService], shared: SharedStorage) -> list[DataRisk]:
-    """Return them by the service's name. `shared` is what any node has of shared storage."""
+    """Return the risks, sorted by service. `shared` is the union of all nodes' shared storage."""
     found = [*_ambiguous_names(services)]
     for service in services:
         found += _two_writers(service, shared)
@@ -52,14 +52,18 @@ def describe_mount(mount: Mount) -> str:
     return f"{'volume' if mount.kind == 'volume' else 'mount'} {mount.source}"
 
 
-# -- Two tasks that write to one local volume.
+# -- Concurrent writers
 
 _PER_TASK = re.compile(r"{{[^}]*\.Task\.(ID|Name)\b")  # in the template of a mount's source
 _PER_REPLICA = re.compile(r"{{[^}]*\.Task\.Slot\b")
 
 
 def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]:
-    """Return at most one risk. A port in host mode keeps two tasks apart, as a limit does."""
+    """Return the risk, if any, that two tasks of a service write to the same local volume.
+
+    A host-mode port keeps two tasks on different nodes, just as a limit of one replica per node
+    does.
+    """
     has_host_port = any(port.mode == "host" and port.published for port in service.ports)
     is_alone = service.template.max_replicas_per_node == 1 or has_host_port
     labels = {**service.template.labels, **service.labels}
@@ -75,13 +79,16 @@ def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]
     return []
 
 
-# -- A name that two stacks have in the networks of a service that uses it.
+# -- Ambiguous names
 
 _WORD = re.compile(r"[\w.-]+")
 
 
 def _ambiguous_names(services: Sequence[SwarmService]) -> Iterator[DataRisk]:
-    """Within one stack, the owner has given two services the same alias on purpose."""
+    """Yield the names that a service uses, and that two stacks define in its networks.
+
+    An alias that two services of the same stack share is assumed to be intentional.
+    """
     holders: dict[str, list[tuple[str, SwarmService]]] = {}  # networks' ids and services, by alias
     for service in services:
         for network in service.networks:
@@ -102,12 +109,12 @@ def _words_in_settings(service: SwarmService) -> set[str]:
     return {word.removeprefix("tasks.") for word in words}
 
 
-# -- A task that has left the node of its data.
+# -- Data left behind
 
 
 @frozen_dataclass
 class LeftData:
-    """A running task, whose predecessors have run longest on another node."""
+    """A running task whose predecessors ran longest on another node, where its data still is."""
 
     task: SwarmTask
     node: SwarmNode  # of the task
@@ -118,9 +125,10 @@ class LeftData:
 def find_left_data(
     service: SwarmService, tasks: Sequence[SwarmTask], nodes: Collection[SwarmNode]
 ) -> LeftData | None:
-    """Return the first such task of a service with local data; `tasks` has its history.
+    """Return the first task of a service that has left its data behind; `tasks` is its history.
 
-    This is for replicas and bind mounts. For a volume that has a record, that decides.
+    This applies to replicas and bind mounts. For a volume whose location is recorded, the record is
+    used instead.
     """
     if backup_volumes.single_volumes(service):
         return None
@@ -139,7 +147,7 @@ def find_left_data(
             continue
         home_id, home_s = lifetimes.most_common(1)[0]
         home = nodes_by_id.get(home_id)
-        # With a constraint that rules that node out, the owner has decided.
+        # If a constraint excludes that node, the owner has moved the task on purpose.
         if home and home_id not in used and meets_constraints(service.template, home):
             return LeftData(task, node, home, home_s)
     return None

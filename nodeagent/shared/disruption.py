@@ -1,7 +1,10 @@
 """Decides whether a node may be disrupted now. It has no side effects.
 
-The agent, the verbs on a node and those on the owner's computer all ask `objection`. It has two
-reasons to object: a quorum would be lost, or a service could start away from its data.
+The agent and the commands, on a node or on your computer, all call `objection`. It objects for two
+reasons: a quorum would be lost, or a service could start away from its data.
+
+A task that is stopped, by a drain or with its Engine, is rescheduled on any suitable node. There it
+finds an empty volume, and nothing reports that as an error.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import Name
 from nodeagent.shared.records.volume_records import location_label
 
-#: What is to happen to a node. `demote` makes a server a worker, whose tasks keep running.
+#: What would be done to a node. `demote` turns a server into a worker, and its tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
 _ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
 _ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
@@ -37,10 +40,10 @@ UNEVEN_ADVICE = "no placement can help until each of its nodes has equally many 
 _MAX_SERVICES = 5  # in one sentence
 _COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
-#: A label of a service or of a volume: the owner can do without its data.
+#: A label of a service or a volume, which declares that its data may be lost.
 DISPOSABLE_LABEL = "nodeagent.disposable"
 
-# What each machine has of its own, such as Docker's socket, or loses at a boot.
+# Paths that are specific to each machine, such as Docker's socket, or that are cleared at boot.
 _SYSTEM_PATHS = (
     *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
     *("/etc/localtime", "/etc/timezone"),
@@ -56,7 +59,7 @@ Voters = Mapping[str, bool]  # the members of one quorum by name, and whether ea
 
 @frozen_dataclass
 class SharedStorage:
-    """The shared storage that only a node knows of: a service's spec does not show it."""
+    """A node's shared storage, which cannot be recognised from a service's spec."""
 
     volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
     paths: tuple[str, ...] = ()  # mount points of network file systems
@@ -86,25 +89,25 @@ NOTHING_SHARED = SharedStorage()
 
 @frozen_dataclass
 class Pinning:
-    """How to hold a service's tasks to the nodes that they are on; it restarts none of them."""
+    """How to pin a service's tasks to their current nodes, without restarting any of them."""
 
-    commands: tuple[str, ...]  # for a server
+    commands: tuple[str, ...]  # to run on a server
     stack_line: str  # for the service's `deploy`, or the next deployment would undo it
 
 
 @frozen_dataclass
 class LocalData:
-    """A service that could start away from its data. Workers read this, so it has only names."""
+    """A service that could start away from its data. It holds only names, as workers read it."""
 
     service: Name
-    node: Name  # which has data of it
-    hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
-    label: Name = ""  # that records the node of its volume
-    other_node: Name = ""  # on which it could run
+    node: Name  # where the service has data
+    hostnames: tuple[Name, ...]  # of each task's node, spelled as a constraint needs it
+    label: Name = ""  # the node label that records where its volume is
+    other_node: Name = ""  # another node on which it could run
 
     @property
     def pinning(self) -> Pinning | None:
-        """None if its nodes have different numbers of tasks, which no placement can express."""
+        """How to pin the service; None if its nodes run different numbers of its tasks."""
         tasks_by_node = Counter(self.hostnames)
         if len(set(tasks_by_node.values())) != 1:
             return None
@@ -128,7 +131,7 @@ class LocalData:
 
 @frozen_dataclass
 class ClusterView:
-    """What the answer depends on. A part is empty if its daemon has no leader to ask."""
+    """The input of `objection`. A field is empty if its daemon has no leader to ask."""
 
     consul_servers: Voters = field(default_factory=dict)
     managers: Voters = field(default_factory=dict)
@@ -146,20 +149,20 @@ class Objection:
 
     @property
     def fix(self) -> str:
-        """What ends the objection, in one line."""
+        """How to resolve the objection, in one line."""
         if not self.local_data:
             return "boot another server, or start one that is down"
         return "; ".join(" ".join(map(str.strip, _advice(each))) for each in self._by_service)
 
     @property
     def summary(self) -> str:
-        """For a status line, which is too short for commands."""
+        """The message for a status line, which has no room for commands."""
         return f"{self.message}; see nodeagent diagnose" if self.local_data else self.message
 
     def describe(self, force_advice: str, directory: str = "") -> str:
-        """Return the lines that a command prints; the last says how to go on regardless.
+        """Return the text that a command prints, ending with `force_advice`.
 
-        With the name of the cluster's `directory`, they offer a move as well.
+        If the name of the cluster `directory` is given, the text also suggests `nodeagent move`.
         """
         if not self.local_data:
             return f"{self.message}: {self.fix}"
@@ -193,9 +196,9 @@ def _advice(data: LocalData) -> list[str]:
 def objection(
     view: ClusterView, node: str, disruption: Disruption, *, is_forced: bool = False
 ) -> Objection | None:
-    """Return why this must not happen to a node now; None if it may.
+    """Return why this node must not be disrupted in this way now; None if it may.
 
-    `is_forced` is the owner's word that its data may stay behind. It does not cover a quorum.
+    `is_forced` means that the owner accepts leaving data behind. It never overrides a quorum.
     """
     for kind, voters in _quorums_of(view, node, disruption).items():
         if disruption in _ENDS_VOTES:
@@ -210,7 +213,7 @@ def objection(
 
 
 def data_objection(local_data: Sequence[LocalData]) -> Objection | None:
-    """Return the objection that names these services; None if there are none."""
+    """Return the objection that lists these services; None if there are none."""
     if not local_data:
         return None
     places = [f"{each.service} has data on {each.node}" for each in local_data[:_MAX_SERVICES]]
@@ -234,7 +237,7 @@ def reachable_managers(nodes: Sequence[SwarmNode]) -> dict[str, bool]:
 
 
 def _quorums_of(view: ClusterView, node: str, disruption: Disruption) -> dict[str, Voters]:
-    """Return the quorums that would miss this node. One in which it does not answer would not."""
+    """Return the quorums that would lose this node's vote, which counts only if it answers."""
     stops_manager = disruption not in ("drain", "restart-consul") and view.managers.get(node)
     stops_consul = disruption not in ("drain", "restart-engine")
     quorums = {}
@@ -277,14 +280,11 @@ def _others_answering(node: str, voters: Voters) -> list[str]:
     return sorted(name for name, answers in voters.items() if answers and name != node)
 
 
-# -- Finds the services that have data on a node, and that the Swarm could start on another one.
-#
-# A task that ends, by a drain or with its Engine, is scheduled anew on any node that suits it. It
-# finds an empty volume there, and nothing reports that as an error.
+# -- Services with local data
 
 
 def _command(*words: str) -> str:
-    """Root on a worker chooses its host name, so each word is quoted."""
+    """Return a quoted shell command: root on a worker can choose any host name."""
     return one_line(shlex.join(words))
 
 
@@ -293,7 +293,7 @@ def _placement(constraint: str, more_keys: str = "") -> str:
 
 
 def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:
-    """Whether `find` can name this service; if it can name none, no tasks have to be listed."""
+    """Whether `find_local_data` could report this service, so that its tasks must be listed."""
     has_data = service.is_replicated and bool(local_mounts(service))
     return has_data and len(_suitable(service, nodes)) > 1
 
@@ -329,14 +329,16 @@ def find_local_data(
             shared = shared_by_node.get(name, NOTHING_SHARED)
             could_move = (service.id, name) in started and with_room - {name}
             if could_move and local_mounts(service, shared):
-                found += _with_record(LocalData(service.name, name, hostnames), service, nodes)
+                found += _with_location_label(
+                    LocalData(service.name, name, hostnames), service, nodes
+                )
     return tuple(found)
 
 
-def _with_record(
+def _with_location_label(
     data: LocalData, service: SwarmService, nodes: Sequence[SwarmNode]
 ) -> list[LocalData]:
-    """Add the label of its volume. A task on a stray copy has no data to leave behind."""
+    """Add the label of the volume's location; return nothing if the task runs on a stray copy."""
     mounts = local_mounts(service) if service.replicas == 1 else []
     for label in (location_label(mount.source.rstrip("/")) for mount in mounts):
         homes = [node.name for node in nodes if label in node.labels]
@@ -353,18 +355,18 @@ def _with_record(
 def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:
     """Return the names of the nodes that meet a service's constraints.
 
-    Those that are down, drained or full count too, since that can change at any moment.
+    Nodes that are down, drained or full count too, because that can change at any moment.
     """
     return {node.name for node in nodes if meets_constraints(service.template, node)}
 
 
-# -- Tells which mounts of a service have data that is on one node only.
+# -- Local mounts
 
 
 def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return the named volumes and writable bind mounts that have the owner's data on one node.
+    """Return the named volumes and writable bind mounts whose data is on a single node.
 
-    A volume without a name is left out, since every new task gets an empty one.
+    Anonymous volumes are left out, because every new task gets an empty one.
     """
     if _is_disposable(service.labels) or _is_disposable(service.template.labels):
         return []
@@ -385,7 +387,7 @@ def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
 def _is_local_volume(
     driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
 ) -> bool:
-    """Volume plugins exist to share storage, but for those like `local-persist`."""
+    """Whether a volume is local. Plugins count as shared, except those like `local-persist`."""
     if "local" not in (driver or "local"):
         return False
     if {"bind", "rbind"} & set(options.get("o", "").split(",")):

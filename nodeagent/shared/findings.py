@@ -25,7 +25,7 @@ Status = Literal[
     "unknown",  # a fact that the check needs could not be read
     "skipped",  # a check that it requires has failed
     "explained",  # the finding follows from another one
-    "converging",  # the finding is expected to go away by itself
+    "converging",  # the finding is expected to clear without intervention
     "muted",  # by `diagnose.mute` in the spec
     "crash",  # the check raised an exception: a bug
 ]
@@ -63,7 +63,7 @@ class Facts(Mapping[str, Any]):
     """
 
     def __init__(self, sources: JsonObject, unknown: Mapping[str, str]) -> None:
-        """`unknown` has the sources that could not be read, each with the reason."""
+        """`unknown` maps each source that could not be read to the reason."""
         self.sources = dict(sources)
         self.unknown = dict(unknown)
 
@@ -148,7 +148,7 @@ class Advice:
 class Finding:
     """One problem that a check has found, and what to do about it.
 
-    Checks make findings with `failure`, `warning` and `note`, or directly if they compute the
+    Checks create findings with `failure`, `warning` and `note`, or directly if they compute the
     severity.
     """
 
@@ -158,15 +158,15 @@ class Finding:
     fix: Fixes = ()  # commands that change something
     look: tuple[str, ...] = ()  # commands that change nothing, and show more than the finding does
     service: str = ""  # the Swarm service that it is about, if any
-    peer: str = ""  # a service that it does not reach, whose node knows what listens there
-    nodes: tuple[str, ...] = ()  # the nodes that it is about, if not simply the one that is asked
-    is_elsewhere: bool = False  # nothing on the node that is asked can have caused it
+    peer: str = ""  # a service that it cannot reach, whose node knows what listens there
+    nodes: tuple[str, ...] = ()  # the nodes that it is about, if not the diagnosed node
+    is_elsewhere: bool = False  # the cause cannot be on the diagnosed node
     severity: Severity = "fail"
     confidence: Confidence = "proved"  # in the cause
     explains: CheckPatterns = ()  # checks whose findings follow from it
-    is_transient: bool = False  # it often ends by itself within seconds: `converging` at first
+    is_transient: bool = False  # it often clears within seconds, so it is `converging` at first
     is_persistent: bool = False  # it counts even while the node is coming up
-    is_fix_complete: bool = False  # it removes the cause, so no change is suspected of it
+    is_fix_complete: bool = False  # the fix removes the cause, so no change is suspected
     keywords: str = ""  # more ports, paths and names to match changes with
     layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
 
@@ -232,9 +232,8 @@ class Verdict:
     """All results, in the order of LAYERS."""
 
     results: tuple[Result, ...]
-    waits_for: str = (
-        ""  # the node's start, a change of the agent's, or the end of a transient fault
-    )
+    # The node's start, a change that the agent is making, or the end of a transient fault.
+    waits_for: str = ""
     is_coming_up: bool = False  # the node or one of its daemons is known to be starting
 
     @property
@@ -259,15 +258,15 @@ class Verdict:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether something is under way that is expected to end by itself."""
+        """Whether something is in progress that is expected to finish without intervention."""
         return bool(self.waits_for or self.count("converging"))
 
     @property
     def outcome(self) -> Outcome:
-        """The worst of all results, which decides on the exit code.
+        """The worst of all results, which determines the exit code.
 
-        `ok` and `converging` give exit code 0, so they require that every check could be made. The
-        exception is a node that is coming up, whose daemons are not expected to answer yet.
+        `ok` and `converging` give exit code 0, so they require that every check could be run. The
+        exception is a node that is starting, whose daemons are not expected to answer yet.
         """
         if self.count("fail", "crash"):
             return "fail"

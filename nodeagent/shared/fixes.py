@@ -1,6 +1,6 @@
-"""A command that `diagnose` advises, with the place where it runs and what it risks.
+"""A command that `diagnose` recommends, together with where to run it and what it risks.
 
-Whoever gives the advice states all three. Nothing is worked out from the command's text.
+The check that gives the advice states all three. Nothing is inferred from the command's text.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class Fix:
     risk: Risk
     place: str = ""  # A_SERVER, LAPTOP or from `node_place`; "" for the node that has the finding
     comment: str = ""  # what the owner has to know before typing it
-    stops_engine: bool = False  # and with it the containers, if only to start it again
-    updates_service: bool = False  # so the Swarm starts tasks again that it had given up
+    stops_engine: bool = False  # and its containers, even if only for a restart
+    updates_service: bool = False  # so the Swarm restarts tasks that it had given up on
 
     def __str__(self) -> str:
         return with_comment(self.command, self.place, self.comment)
@@ -62,7 +62,7 @@ def with_comment(command: str, place: str, comment: str = "") -> str:
 
 
 def node_place(name: str) -> str:
-    """A node chooses its own name, and an interactive zsh takes no comments: so it is quoted."""
+    """Return a quoted node name: a node chooses its name, and interactive zsh has no comments."""
     return shlex.quote(name)
 
 

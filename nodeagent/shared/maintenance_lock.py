@@ -1,14 +1,14 @@
-"""The lock in Consul that lets only one node at a time be out of service.
+"""The maintenance lock in Consul, which lets only one node at a time be out of service.
 
-Agents, the rolling update and the commands on the owner's computer all read it here. It is stored
-in the two keys that earlier releases respect, so their nodes are excluded too:
+Agents, the rolling update and the commands on your computer all read it through this module. It is
+stored in the two keys that earlier releases respect, so it also excludes their nodes:
 
-- `KvKeys.restart_lock` is held with a session. Its value is `NODE` if that node's agent restarts a
-  daemon, and `NODE COMMAND OWNER` if a command has taken the node out of service.
-- `KvKeys.update_slot` holds the lock while a node is updated. It has no session, because any server
-  can continue an update.
+- `KvKeys.restart_lock` is held with a session. Its value is `NODE` if that node's agent is
+  restarting a daemon, and `NODE COMMAND OWNER` if a command has taken the node out of service.
+- `KvKeys.update_slot` holds the lock while a node is being updated. It has no session, because any
+  server can continue an update.
 
-Whoever takes the lock writes one key, in a transaction that fails if either has changed.
+The lock is taken by writing one key, in a transaction that fails if either key has changed.
 
 All nodes may write the first key. Root on a worker can therefore delay maintenance, or make two
 nodes restart together. So the quorums and the data are checked as well (`disruption.py`).
@@ -49,7 +49,7 @@ class Holder:
 
 @frozen_dataclass
 class MaintenanceLock:
-    """The lock as it was read. A read that has failed gives none, so it is never taken for free."""
+    """The lock as it was read. A failed read yields no object, so it is never taken as free."""
 
     keys: KvKeys
     entry: Entry = ABSENT
@@ -62,7 +62,7 @@ class MaintenanceLock:
 
     @property
     def holders(self) -> list[Holder]:
-        """There are two if a node restarts during its update, or an earlier release has raced."""
+        """Two holders if a node restarts during its update, or an earlier release has raced."""
         holders = []
         if self.entry.session:
             found = _VALUE.fullmatch(self.entry.value[:300])
@@ -87,7 +87,10 @@ class MaintenanceLock:
 
     @property
     def checks_for_slot(self) -> tuple[Op, ...]:
-        """As `unchanged`. Nobody checks the slot before it exists, so the other key is changed."""
+        """Like `unchanged`, but for taking the update slot.
+
+        Nobody checks the slot's key before it exists, so in that case the other key is changed too.
+        """
         if self.slot_entry.index or self.entry.session:
             return self.unchanged
         return *self.unchanged, Op("set", self.keys.restart_lock, f"{self.entry.value} ")

@@ -1,8 +1,8 @@
-"""Decides whether a service is up, for every command that waits for one.
+"""Decides whether a service is up, for every command that waits for services.
 
-A service is up when its update has ended, and the same tasks of its current spec have been running
-for `STABLE_S`. The Swarm calls a task running only after its health check has passed, and replaces
-it when the check fails. Jobs are not judged.
+A service is up when its update has finished, and the same tasks of its current spec have been
+running for `STABLE_S`. The Swarm reports a task as running only after its health check has passed,
+and replaces the task when the check fails. Jobs are ignored.
 """
 
 from __future__ import annotations
@@ -28,7 +28,11 @@ POLL_S = 1.0
 
 @frozen_dataclass
 class ServiceState:
-    """`settling`: all tasks run, but not for long enough. `failing`: waiting may not help."""
+    """The state of a service, and the reason if it is not up.
+
+    `settling` means that all tasks are running, but not yet for long enough. `failing` means that
+    waiting may not help.
+    """
 
     name: str
     state: Literal["up", "settling", "starting", "failing"]
@@ -40,7 +44,7 @@ class ServiceState:
 
 @frozen_dataclass
 class SwarmListing:
-    """What a manager lists."""
+    """The Swarm's services, tasks and nodes, as a manager lists them."""
 
     services: Sequence[SwarmService]
     tasks: Sequence[SwarmTask]
@@ -64,7 +68,7 @@ def _judge(
 ) -> ServiceState:
     if service.is_updating:
         return ServiceState(service.name, "starting", "its update has not ended")
-    # The Swarm keeps a task if only the placement changes, and those that its updater has accepted.
+    # The Swarm keeps a task if only the placement changes, or if its updater has accepted the task.
     is_completed = service.update_state.endswith("completed")
     tasks = [
         task
@@ -135,7 +139,7 @@ def _judge_lacking(
 
 
 def _is_crash(failure: SwarmTask, ready: dict[str, SwarmNode]) -> bool:
-    """A task that has ended with its Engine is reported as failed when its node is back."""
+    """Whether a task crashed. One that stopped with its Engine is also reported as failed."""
     node = ready.get(failure.node_id)
     is_its_own = node is not None and failure.updated_at > node.updated_at + STABLE_S
     return is_its_own and failure.has_run and failure.lifetime_s < MAX_CRASH_LIFETIME_S
@@ -179,10 +183,10 @@ def wait_until_up(
     timeout_s: float,
     patience_s: float,
 ) -> list[ServiceState]:
-    """Wait for these services, or for all; return those that are not up in the end.
+    """Wait for these services, or for all if `ids` is None; return those that are still not up.
 
-    The wait ends early if the same services have been left for `patience_s`, and all of them fail.
-    `report` gets their names.
+    The wait ends early if the same services have remained for `patience_s`, and all of them are
+    failing. `report` receives their names whenever these change.
     """
     left: list[ServiceState] = []
     names, names_since_s = "", 0.0

@@ -1,10 +1,8 @@
-"""Queries on a native Swarm's list of nodes: which entry is which machine's, and who votes.
+"""Queries on a native Swarm's list of nodes: which entry belongs to a machine, and who votes.
 
-A machine that leaves a Swarm and joins again gets a new id there, and its old entry stays until
-somebody removes it. So one machine can have several entries under one name. Each node registers the
-id that it uses in Consul's catalogue.
-
-The steps `swarm` and `members`, `nodeagent leave` and `diagnose` all use these functions.
+A machine that leaves a Swarm and joins again gets a new id, and its old entry stays until it is
+removed. So one machine can have several entries under one name. Each node registers its current id
+in Consul's catalogue.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ READY = "ready"
 DOWN = "down"
 UNKNOWN = "unknown"  # it has not reported yet to a leader that was elected a moment ago
 
-# What each node registers of itself in Consul's catalogue (its NODE_SERVICE), by its name.
+# Each node's own registration in Consul's catalogue (its NODE_SERVICE), by node name.
 Registrations = Mapping[str, Service]
 
 
@@ -71,5 +69,5 @@ def former_entries(
 
 
 def is_missing(state: str) -> bool:
-    """Whether a node in this state is away; one that a new leader does not know yet is not."""
+    """Whether a node in this state is down. A node that a new leader does not know yet is not."""
     return state not in (READY, UNKNOWN)

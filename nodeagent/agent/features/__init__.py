@@ -1,6 +1,6 @@
-"""What a working cluster does beside its Swarm: a module or a folder for each feature.
+"""The features that a cluster has in addition to its Swarm, each in a module or a folder.
 
-It has the name of the feature's step, or else of its key in the spec. A job that runs in a
-transient unit has a module of its own, which the agent does not load. Records in Consul that other
-steps read, too, are in `shared/records/`.
+A feature is named after its step, or else after its key in the spec. A job that runs in a transient
+unit has a module of its own, which the agent does not load. Consul records that other steps also
+read are defined in `shared/records/`.
 """

@@ -1,10 +1,11 @@
-"""The step `encryption`: gives this node the tunnel that the servers' record describes.
+"""The step `encryption`: sets up the WireGuard tunnel that the servers' record describes.
 
-The agent only writes files. nodeagent-wireguard.service makes the tunnel from them, also at a boot
-and before the Engine starts. The step `ports` has the rule that drops packets from outside of it.
+The agent only writes files. nodeagent-wireguard.service creates the tunnel from them, including at
+boot, before the Engine starts. The step `ports` adds the rule that drops overlay traffic from
+outside the tunnel. On a server, this step also runs `encryption_coordinator.py`, which writes the
+record.
 
-On a server, the step also runs `encryption_coordinator.py`, which writes that record.
-docs/decisions/0029-encryption.md has the reasons.
+docs/decisions/0029-encryption.md explains the design.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-PACKAGES = {"wg": "wireguard-tools", "nft": "nftables"}  # by the program that each has
+PACKAGES = {"wg": "wireguard-tools", "nft": "nftables"}  # by the program that each provides
 _SCRIPT = paths.WIREGUARD / "tunnel.sh"
 _UNIT = paths.UNITS / paths.WIREGUARD_UNIT
 _FILES = (_SCRIPT, _UNIT, paths.WIREGUARD_PEERS, paths.WIREGUARD_SETTINGS)
@@ -64,19 +65,19 @@ _INSTALL = StartTransientUnit(
 
 @frozen_dataclass
 class TunnelState:
-    """The tunnel as it is, and the unit that makes it."""
+    """The state of the tunnel in the kernel, and of the unit that creates it."""
 
     unit: Unit
     journal: tuple[str, ...]
     pending_restart: PendingReload
-    is_intact: bool  # the interface is up with its settings, and any rules are there
-    silent_peers: tuple[str, ...] | None  # None: nothing depends on them now
-    heard: frozenset[str] = frozenset()  # if so, the addresses whose packets have passed lately
+    is_intact: bool  # the interface is up and configured, and any routing rules exist
+    silent_peers: tuple[str, ...] | None  # peers without a handshake; None: not needed now
+    heard: frozenset[str] = frozenset()  # the addresses whose packets recently passed the firewall
 
 
 @frozen_dataclass
 class EncryptionState:
-    """What `observe` has found; on a node that never had encryption, only the first fields."""
+    """The observed state. If encryption is off, only `node`, `files` and `entries` are set."""
 
     node: str
     files: Mapping[Path, str | None]
@@ -111,7 +112,7 @@ def observe(spec: NodeSpec, host: Host) -> EncryptionState:
         firewall_plan=ports.diff(spec, ports.observe(spec, host)),
     )
     state = replace(
-        state, problem=_other_data_path(host, state), kernel=_observe_kernel(host, state)
+        state, problem=_data_path_problem(host, state), kernel=_observe_tunnel(host, state)
     )
     if spec.is_server:
         info = host.engine.info() if host.systemd.unit(paths.ENGINE_UNIT).is_active else None
@@ -122,7 +123,7 @@ def observe(spec: NodeSpec, host: Host) -> EncryptionState:
 
 
 def _send_probes(host: Host, state: EncryptionState, record: Tunnels | None) -> None:
-    """Before the switch all nodes probe each other; after it, the servers probe new nodes."""
+    """Send probes: to all peers while connecting, and later from servers to new nodes."""
     if record is None or state.kernel is None or not state.kernel.is_intact:
         return
     names = set(record.peers)
@@ -137,8 +138,11 @@ def read_files(files: Files) -> dict[Path, str | None]:
     return {path: files.read(path) for path in _FILES}
 
 
-def _other_data_path(host: Host, state: EncryptionState) -> str:
-    """An adopted Engine may have joined with another address, which no peer would accept."""
+def _data_path_problem(host: Host, state: EncryptionState) -> str:
+    """Return a problem if an adopted Engine uses another address for its overlay networks.
+
+    No peer would accept packets from that address.
+    """
     if not host.files.exists(paths.ADOPTED):
         return ""
     text = host.files.read(swarm_mode.data_root(host) / "swarm/docker-state.json")
@@ -149,7 +153,7 @@ def _other_data_path(host: Host, state: EncryptionState) -> str:
     return f"its overlay networks use {address}, and not its cluster address"
 
 
-def _observe_kernel(host: Host, state: EncryptionState) -> TunnelState:
+def _observe_tunnel(host: Host, state: EncryptionState) -> TunnelState:
     settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
     flags = host.files.read(Path("/sys/class/net", wireguard.INTERFACE, "flags")) or "0"
     rp_filter = host.files.read(Path("/proc/sys/net/ipv4/conf", wireguard.INTERFACE, "rp_filter"))
@@ -212,9 +216,9 @@ def diff(spec: NodeSpec, state: EncryptionState) -> Plan:
 def _plan_tunnel(
     spec: NodeSpec, state: EncryptionState, kernel: TunnelState, record: Tunnels | None
 ) -> tuple[Plan, TunnelReport]:
-    """Return the next plan towards the record's tunnel, and the report if it has no changes.
+    """Return the next plan for the tunnel, and the report to publish if the plan has no changes.
 
-    Without a record the tunnel stays as it is, since Consul may have lost its data.
+    Without a record the tunnel is left unchanged, because Consul may have lost its data.
     """
     report = TunnelReport(spec.network.is_encrypted, problem=state.problem, sends_probes=True)
     if state.installer is not None:
@@ -247,7 +251,11 @@ def _plan_tunnel(
 
 
 def _plan_files(state: EncryptionState, kernel: TunnelState, record: Tunnels) -> Plan | None:
-    """In a rotation, a node takes its new key when the others do: once the record has it."""
+    """Write the tunnel's files, and remove old keys; None if there is nothing to do.
+
+    During a rotation, a node switches to its new key only when the record contains that key, so
+    that its peers switch at the same time.
+    """
     own = record.peers.get(state.node)
     in_record = [
         number for number, key in state.public_keys.items() if own and key == own.public_key
@@ -290,9 +298,9 @@ def _plan_kernel(state: EncryptionState, kernel: TunnelState) -> Plan | None:
 
 
 def wait_before_joining(state: EncryptionState, kernel: TunnelState, record: Tunnels) -> Plan:
-    """A new node that reaches no peer would get tasks that nobody can reach.
+    """Keep a new node out of the Swarm until its tunnel works, or its tasks would be unreachable.
 
-    A server counts only live peers: after a restore, all others may be lost machines.
+    A server counts only live peers: after a restore, all the others may be lost machines.
     """
     if state.node not in record.peers:
         return wait("the servers to make this node a WireGuard peer", poll_s=0.2)
@@ -309,9 +317,9 @@ def wait_before_joining(state: EncryptionState, kernel: TunnelState, record: Tun
 
 
 def removal(files: Mapping[Path, str | None]) -> list[Change]:
-    """Return the changes that remove the tunnel; `reset` makes them too, without Consul.
+    """Return the changes that remove the tunnel. `reset` also applies them, without Consul.
 
-    The script goes last, so that a round after a kill finds the rest.
+    The script is removed last, so that the next round can finish an interrupted removal.
     """
     if not any(files.values()):
         return []
@@ -325,7 +333,7 @@ def removal(files: Mapping[Path, str | None]) -> list[Change]:
 
 @frozen_dataclass
 class RemoveTunnel:
-    """Remove the interface and the routing rules, which the agent's sandbox does not allow."""
+    """Remove the interface and its routing rules, from outside the agent's sandbox."""
 
     def __str__(self) -> str:
         return f"remove the interface {wireguard.INTERFACE} and its routing rules"

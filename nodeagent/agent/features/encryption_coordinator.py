@@ -33,20 +33,20 @@ from nodeagent.shared.records.encryption_records import (
 from nodeagent.spec.spec import Spec
 
 POLL_S = 0.5
-FIREWALL_TIMEOUT_S = 30.0  # WireGuard tries a handshake every 5 s, and the nodes a probe
+FIREWALL_TIMEOUT_S = 30.0  # WireGuard retries a handshake every 5 s, and nodes a probe
 SWITCH_TIMEOUT_S = 300.0  # for one obstacle; a node may have to install packages
 
 
 @frozen_dataclass
 class ClusterTunnels:
-    """The record, and what the nodes report."""
+    """The servers' record of the tunnels, and the nodes' reports."""
 
     key: str
     entry: Entry
-    addresses: Mapping[str, str]  # of the nodes in Consul's catalogue, also those that are down
+    addresses: Mapping[str, str]  # of all nodes in Consul's catalogue, even those that are down
     reports: Mapping[str, TunnelReport]
     alive: frozenset[str]
-    servers: frozenset[str]  # those that are alive
+    servers: frozenset[str]  # the live servers
 
     @classmethod
     def read(cls, spec: Spec, host: Host) -> ClusterTunnels:
@@ -58,7 +58,7 @@ class ClusterTunnels:
             if report := json_records.parse(TunnelReport, text):
                 reports[name] = report
         alive = [member for member in host.consul.members() if member.alive]
-        # Any member can call itself a server in gossip, but only servers can write this key.
+        # Any member can claim to be a server in gossip, but only servers can write this key.
         servers = [each.name for each in alive if each.server and keys.server(each.name) in entries]
         return cls(
             keys.tunnels,
@@ -82,7 +82,7 @@ class ClusterTunnels:
 
     @property
     def goal(self) -> Phase | None:
-        """None while the servers' specs differ, as during a push."""
+        """The phase that the servers' specs ask for; None while they differ, as during a push."""
         wishes = {self.report(server).is_wanted for server in self.servers}
         if len(wishes) != 1:
             return None
@@ -94,11 +94,11 @@ class ClusterTunnels:
 
     @property
     def probes_new_nodes(self) -> bool:
-        """Whether a server sends probes that is not itself waiting for one."""
+        """Whether any server sends probes, and is not waiting for a probe itself."""
         return any(self.report(each).sends_probes for each in self.servers - self.awaiting_probe)
 
     def obstacle(self) -> tuple[str, str]:
-        """Return what the next phase waits for, or ""; and for a firewall, what to do about it."""
+        """Return what blocks the next phase, or "", and advice if a firewall is the cause."""
         record = self.record
         if self.goal is None:
             return "the servers' specs differ in network.encryption", ""
@@ -140,7 +140,7 @@ class ClusterTunnels:
 
 
 def next_change(cluster: ClusterTunnels, vxlan_port: int) -> Change | None:
-    """Return the next write of the record. `vxlan_port` is 0 unless this is a Swarm's manager."""
+    """Return the next change to the record, if any. `vxlan_port` is 0 except on a manager."""
     old, goal = cluster.record, cluster.goal
     if old is None and (goal != "on" or not vxlan_port):
         return None
@@ -168,7 +168,11 @@ def write_record(cluster: ClusterTunnels, record: Tunnels, reason: str) -> Chang
 
 
 def _peers(cluster: ClusterTunnels, present: Mapping[str, Peer]) -> dict[str, Peer]:
-    """Root on a worker can report another node's key or address; a live peer keeps both."""
+    """Return the valid peers, each with a unique key and address.
+
+    Root on a worker can report another node's key or address. A live peer that is already in the
+    record keeps both.
+    """
     offered = {
         name: Peer(cluster.addresses[name], report.public_key)
         for name, report in cluster.reports.items()
@@ -189,7 +193,10 @@ def _peers(cluster: ClusterTunnels, present: Mapping[str, Peer]) -> dict[str, Pe
 
 
 def wait_until_switched(spec: Spec, host: Host) -> Phase:
-    """Return the phase once all live nodes are as this server's spec says; raises RefusedError."""
+    """Wait until all live nodes are in the phase that this server's spec asks for, and return it.
+
+    Raises RefusedError on a timeout.
+    """
     goal: Phase = "on" if spec.network.is_encrypted else "off"
 
     def obstacle(cluster: ClusterTunnels) -> tuple[str, str]:
@@ -206,6 +213,11 @@ def wait_until_switched(spec: Spec, host: Host) -> Phase:
 def wait_for_nodes(
     spec: Spec, host: Host, obstacle: Callable[[ClusterTunnels], tuple[str, str]], failure: str
 ) -> None:
+    """Wait until `obstacle` returns no text.
+
+    Raises RefusedError on a timeout, which is shorter if `obstacle` returns firewall advice.
+    `failure` begins the message for any other obstacle.
+    """
     last_text, since_s = "", 0.0
     for waited_s in polling.attempts(host.clock, interval_s=POLL_S):
         try:

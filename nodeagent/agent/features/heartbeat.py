@@ -1,7 +1,8 @@
-"""Calls the owner's address every few minutes while all is well, so that silence is the alarm.
+"""Calls the heartbeat URL every few minutes while the cluster is healthy: silence is the alarm.
 
-The acting server starts the job for that in a transient unit, since a call may hang. Everything is
-in Consul, so another server continues when that one is lost, and none without a quorum.
+The acting server runs the job in a transient unit, because a request may hang. All state is in
+Consul, so another server takes over if the acting server is lost. Without a quorum, no server calls
+the URL.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ MIN_START_INTERVAL_S = 10.0  # of a job that fails before it has written its rec
 
 
 class HeartbeatTimer:
-    """On a server, copies the record for `status`, and starts the job when it is due here."""
+    """On a server, copies the record for `status`. The acting server starts the job when due."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._job = BackgroundJob(host, JOB, MIN_START_INTERVAL_S)
 
     def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
-        # A rehearsal has the address from its backup, and would hide the loss of the real cluster.
+        # A rehearsal has the URL from its backup, and would hide the loss of the real cluster.
         if not spec.is_server or spec.rehearsal or cycle.is_partial:
             return
         host, keys = self._host, KvKeys(spec.key_prefix)
@@ -61,9 +62,9 @@ class HeartbeatTimer:
 
 
 def run_job(spec: NodeSpec, host: Host, call: Callable[[str], None]) -> None:
-    """Check the cluster, call the address if all is well, and record which it was.
+    """Check the cluster, call the URL if there is no problem, and record the result.
 
-    Raises HostError while Consul has no leader, and calls nothing then.
+    While Consul has no leader, raises HostError without calling the URL.
     """
     keys = KvKeys(spec.key_prefix)
     entries = host.consul.get(keys.heartbeat)
@@ -88,7 +89,7 @@ def run_job(spec: NodeSpec, host: Host, call: Callable[[str], None]) -> None:
 
 
 def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
-    """Yield what is not well, each to follow "because"; raises HostError."""
+    """Yield the cluster's problems, each worded to follow "because"; raises HostError."""
     yield from _node_problems(spec, host)
     yield from _data_problems(spec, host)
     yield from _service_problems(spec, host)
@@ -96,7 +97,7 @@ def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
 
 
 def _node_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
-    """A node that shuts down leaves Consul's catalogue, so the Swarm is asked too."""
+    """Also ask the Swarm, because a node that shuts down leaves Consul's catalogue."""
     servers = acting_server.observe_servers(host)
     not_ready = set(host.consul.registrations(NODE_SERVICE)) - (servers.passing & servers.alive)
     if not swarm_mode.decide(spec, host, host.engine.info()).is_classic:
@@ -126,7 +127,7 @@ def _service_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
 
 
 def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
-    """The errors themselves may quote a password, and any user may read the record."""
+    """Leave out the error texts: they may quote a password, and any user can read the record."""
     now = host.clock.now()
     summary = BackupSummary.parse(host.files.read(paths.BACKUP_SUMMARY))
     if summary is None:

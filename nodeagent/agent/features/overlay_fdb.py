@@ -23,8 +23,8 @@ REPAIR_FDB = StartTransientUnit(
     "restore missing VXLAN forwarding (FDB) entries",
     (str(paths.LAUNCHER), "repair-fdb"),
     (
-        # It has to end before the Engine does: a request on the Engine's socket would start that
-        # again.
+        # The job has to stop before the Engine does, or its next request on the socket would start
+        # the Engine again.
         f"BindsTo={paths.ENGINE_UNIT}",
         f"After={paths.ENGINE_UNIT}",
         "CapabilityBoundingSet=CAP_SYS_ADMIN CAP_NET_ADMIN CAP_NET_BROADCAST",
@@ -38,21 +38,22 @@ REPAIR_FDB = StartTransientUnit(
 
 
 def loses_fdb_entries(engine_version: str) -> bool:
-    """Whether this Engine fails to write an FDB entry if the kernel has already learned one.
+    """Whether this Engine fails to write an FDB entry that the kernel has already learned.
 
-    https://github.com/moby/moby/pull/53663 fixes that in 29.9.0. 25.0.13 got the code of 29.0.
+    https://github.com/moby/moby/pull/53663 fixes the bug in 29.9.0. 25.0.13 contains the code of
+    29.0.
     """
     version = version_numbers(engine_version)[:3]
     return (29,) <= version < (29, 9) or (25, 0, 13) <= version < (25, 1)
 
 
 class FdbRepairTimer:
-    """Starts the job where it is needed and does not run. On a paused node it ends by itself."""
+    """Starts the job if it is needed and not running. On a paused node the job exits."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._job = BackgroundJob(host, REPAIR_FDB, RESTART_S)
-        self._invocation: str | None = None  # systemd's id of the Engine whose version is known
+        self._invocation: str | None = None  # systemd's invocation id of the Engine last checked
         self._is_needed = False
 
     def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
@@ -69,7 +70,7 @@ class FdbRepairTimer:
             raise
 
     def _engine_needs_repair(self) -> bool:
-        """Whether an Engine runs that loses entries. Stops the job after an upgrade ends that."""
+        """Whether an affected Engine is running. Stops the job once an upgrade fixes the bug."""
         host = self._host
         if not self._is_needed and not loses_fdb_entries(host.engine_program.version()):
             return False  # unlike a query to systemd, this starts no process

@@ -1,12 +1,12 @@
 """Restores the FDB entries of overlay networks that the Engine has lost.
 
-If the Engine finds an entry that it has not written, it gives up halfway. Therefore:
+The Engine gives up halfway if it finds an entry that it did not write. Therefore:
 
-- No neighbour entry is written, and an FDB entry only for a neighbour that the Engine has written.
-- A change is made only if two consecutive checks ask for it: the Engine may be between its two
-  writes.
-- A restored FDB entry is removed when its neighbour is gone, if the Engine does not remove it.
-- An FDB entry that names another node than the Swarm does is replaced.
+- Neighbour entries are never written, and an FDB entry only for a neighbour that the Engine wrote.
+- A change is made only if two consecutive checks call for it, because the Engine may be between its
+  two writes.
+- A restored FDB entry is removed once its neighbour is gone, if the Engine does not remove it.
+- An FDB entry that points to a different node than the Swarm reports is replaced.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ QUERY_INTERVAL_S = 3600.0  # between two queries to the Engine while the tables 
 def missing_entries(
     tables: OverlayTables, endpoints: OverlayEndpoints, seen: Collection[FdbEntry] = ()
 ) -> set[FdbEntry]:
-    """Return the FDB entries that neighbours need and lack; `seen` has those of earlier checks."""
+    """Return the FDB entries that neighbours lack; `seen` are the entries from earlier checks."""
     needed = set()
     for device, mac, address in tables.neighbours:
         if endpoints.nodes.get(address):
@@ -57,9 +57,9 @@ def _missing_load_balancer_entries(
 ) -> set[FdbEntry]:
     """Return the missing FDB entries of load balancers, which the Swarm does not list.
 
-    The node is taken from an entry that the kernel has learned from packets, or else from the entry
-    that was there before. It has to be in the network, and must have no other entry that could be
-    its load balancer's.
+    The node is taken from an entry that the kernel has learned from packets, or else from the
+    previous entry. That node must be in the network, and must have no other entry that could belong
+    to its load balancer.
     """
     unlisted = _macs(each for each in tables.neighbours if each.address not in endpoints.nodes)
     served = {entry.node for entry in tables.fdb_entries if (entry.device, entry.mac) in unlisted}
@@ -70,7 +70,7 @@ def _missing_load_balancer_entries(
 
 
 def orphaned_entries(tables: OverlayTables, entries: Collection[FdbEntry]) -> set[FdbEntry]:
-    """Return those of these FDB entries that have no neighbour."""
+    """Return the FDB entries in `entries` that have no neighbour."""
     macs = _macs(tables.neighbours)
     return {entry for entry in entries if (entry.device, entry.mac) not in macs}
 
@@ -87,10 +87,10 @@ def _is_paired(tables: OverlayTables) -> bool:
 
 @dataclass
 class _OverlayState:
-    """What is kept about one overlay network from one check to the next."""
+    """The state of one overlay network that is kept between checks."""
 
     tables: OverlayTables = field(default_factory=OverlayTables)
-    changed_at: float = 0.0  # by the monotonic clock, as the next one
+    changed_at: float = 0.0  # by the monotonic clock, like `queried_at`
     queried_at: float = float("-inf")
     seen: set[FdbEntry] = field(default_factory=set)  # the last FDB entry of each neighbour
     due: set[FdbEntry] = field(default_factory=set)  # what the last check wanted written or removed
@@ -98,9 +98,9 @@ class _OverlayState:
     last_error: str = ""  # so that it is logged only once
 
     def update(self, tables: OverlayTables, now: float) -> bool:
-        """Record the present tables, and return whether the Engine is to be queried.
+        """Record the current tables, and return whether to query the Engine.
 
-        Queries are kept rare, because each one fills the Engine's log.
+        Queries are kept rare, because each one adds to the Engine's log.
         """
         before, self.tables = self.tables, tables
         self.written &= tables.fdb_entries
@@ -154,7 +154,7 @@ class FdbRepairer:
         return any(state.due for state in self._states.values())
 
     def _repair(self, overlay: str, state: _OverlayState) -> None:
-        """Make the changes to one network that both this check and the last one ask for."""
+        """Apply the changes to one network that both this check and the previous one call for."""
         tables = self.overlays.tables(overlay)
         now = self.clock.monotonic()
         if not state.update(tables, now):

@@ -1,9 +1,15 @@
-"""The step `ports`: writes the files of the firewall, and has its unit load them.
+"""The step `ports`: writes the firewall's files, and makes its unit load them.
 
-`nodeagent-ports.service` loads the tables before the Engine starts, without the agent;
-docs/decisions/0025 has the reasons. They filter published ports, close the cluster's own ports,
-note who sends VXLAN through WireGuard's tunnel (wireguard.py), and drop it from outside. Without
-any of these, none of the files exists.
+`nodeagent-ports.service` loads the nftables tables before the Engine starts, without the agent.
+Depending on the spec, the rules:
+
+- filter published ports (`ports.public`);
+- close the cluster's own ports to all machines except Consul's members and those that have knocked
+  with the gossip key (`ports.cluster: closed`);
+- record who sends VXLAN through the WireGuard tunnel (wireguard.py), and drop VXLAN from outside
+  the tunnel.
+
+If no rule is needed, none of the files exists. docs/decisions/0025 explains the design.
 """
 
 from __future__ import annotations
@@ -59,11 +65,11 @@ _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
 _SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
 
 
-_NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
+_NODES_PREFIX = "# nodes:"  # begins the line of RULES that lists their addresses
 _BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
-_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
+_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that lists their addresses
 
-OPEN_AFTER_KNOCK = "10m"  # how long a sender passes, as a duration of nftables
+OPEN_AFTER_KNOCK = "10m"  # how long a sender is admitted, as an nftables duration
 
 DEFINE_SET = (
     "set knocked { type ipv4_addr; flags dynamic, timeout; "
@@ -74,7 +80,7 @@ ACCEPT_SENDERS = "ip saddr @knocked accept"
 
 @frozen_dataclass
 class AllowedSenders:
-    """The values that decide whose packets pass."""
+    """Who may reach the cluster's own ports."""
 
     address: str  # this node's
     keys: tuple[Secret, ...]  # gossip keys; two during a rotation
@@ -83,9 +89,9 @@ class AllowedSenders:
 
 @frozen_dataclass
 class PortsState:
-    """The step's files and unit, and the values that its rules are made from."""
+    """The step's files and unit, and the values from which its rules are generated."""
 
-    files: Mapping[Path, str | None] = field(repr=False)  # the rules may hold the secret knock
+    files: Mapping[Path, str | None] = field(repr=False)  # the rules may contain the secret knock
     # The files have changed since the unit's last start.
     pending_restart: PendingReload = PendingReload(paths.PORTS_RELOAD_PENDING)
     unit: Unit = Unit("not-found", "inactive")
@@ -95,7 +101,7 @@ class PortsState:
     interface: str = ""  # with the cluster address
     nodes: frozenset[str] = frozenset()  # the cluster's addresses
     other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
-    senders: AllowedSenders | None = None  # where the cluster's ports are closed
+    senders: AllowedSenders | None = None  # only if the cluster's ports are closed
     tunnel: TunnelSettings | None = None
 
 
@@ -142,7 +148,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     stale = [path for path, text in wanted.items() if state.files[path] != text]
     if stale:
         writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
-        if RULES in stale:  # the last of them
+        if RULES in stale:  # it is the last one
             writes[-1] = WriteSecret(RULES, Secret(wanted[RULES]))
         changes = state.pending_restart.after(*writes)
         if stale != [RULES]:
@@ -162,7 +168,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
 def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
     """Remove the tables and then all files.
 
-    The unit removes its tables when it stops and the file with the rules is gone.
+    The unit removes its tables when it stops, if the rules file no longer exists.
     """
     if state is None or not (state.pending_restart.is_pending or any(state.files.values())):
         return done(OPEN_MESSAGE)
@@ -215,10 +221,7 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
     return text
 
 
-# -- The firewall rules that open published ports only to whom the spec names.
-#
-# The Engine forwards published ports past any firewall of the machine (moby #22054). So separate
-# nftables tables drop the unwanted packets, whatever other tables accept. They open nothing.
+# -- Published ports
 
 
 def _node_addresses(host: Host, rules: str) -> frozenset[str]:
@@ -237,8 +240,11 @@ def published_port_rules(
 ) -> str:
     """Return the chains for published ports; data/ports/tables.sh adds the rule for docker-proxy.
 
-    The chain `published` gets outside packets for a published port. It matches the port that the
-    client connected to, before DNAT.
+    The Engine forwards published ports past the machine's own firewall (moby #22054). So separate
+    nftables tables drop the unwanted packets, whatever other tables accept. They never open a port.
+
+    The chain `published` receives outside packets for a published port. It matches the port that
+    the client connected to, before DNAT.
     """
     trusted = []
     if nodes:
@@ -288,18 +294,14 @@ def _nft_set(elements: Iterable[str]) -> str:
     return f"{{ {', '.join(sorted(elements))} }}"
 
 
-# -- Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
-#
-# They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and machines
-# that have knocked with the gossip key. The step `ports` writes these rules;
-# docs/decisions/0025 has the reasons.
+# -- The cluster's own ports
 
 
 def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
-    """Return the ports that are closed, by protocol.
+    """Return the ports of Consul, the Swarm and the agent that only nodes may reach, by protocol.
 
-    Consul's are computed from the spec, because `install` needs them before `port_numbers` knows
-    their offset.
+    Consul's ports are computed from the spec, because `install` needs them before `port_numbers`
+    knows their offset.
     """
     offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
     tcp_and_udp = (
@@ -322,10 +324,10 @@ def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
 
 
 def observe_senders(spec: NodeSpec, host: Host) -> AllowedSenders:
-    """Return who may pass; raises HostError if the keys or the node's peers cannot be read.
+    """Return who may reach these ports; raises HostError if the keys or members cannot be read.
 
-    Failed members are kept, because the Swarm has to keep working where only Consul is down.
-    Without a leader Consul's list may be incomplete, so addresses are then added but not removed.
+    Failed members are kept, because the Swarm has to keep working on a node where only Consul is
+    down. Without a leader, Consul's list may be incomplete, so addresses are added but not removed.
     """
     members, has_leader = _query_members(host)
     if not has_leader:
@@ -352,13 +354,13 @@ def _query_members(host: Host) -> tuple[set[str], bool]:
 
 
 def recorded_members(host: Host) -> set[str]:
-    """Return the addresses that the rules on the disk let pass."""
+    """Return the member addresses that the rules file admits."""
     lines = re.findall(rf"^{_MEMBERS_PREFIX}(.*)$", host.files.read(RULES) or "", re.MULTILINE)
     return set(filter(IPV4.fullmatch, " ".join(lines).split()))
 
 
 def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
-    """Return the gossip keys; raises HostError, for which the step `secrets` has the fix."""
+    """Return the gossip keys. Raises HostError; the step `secrets` reports how to fix that."""
     try:
         node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
@@ -369,7 +371,7 @@ def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
 def _cluster_port_rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
     """Return the lines for the nftables table. Nodes use IPv4, so all of IPv6 is dropped."""
     chain = ["type filter hook input priority -11"]
-    chain += [_rule_for_key(key, senders.address) for key in senders.keys]
+    chain += [_knock_rule(key, senders.address) for key in senders.keys]
     addresses = sorted(senders.members)
     chain += [
         "ct state established,related accept",
@@ -388,26 +390,20 @@ def _cluster_port_rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
     ]
 
 
-# -- Port knocking: the firewall rules that let a machine in for a while after it has knocked.
-#
-# The kernel itself checks a knock, so new machines also get in while the agent is stopped.
-# machine/network/firewall_knock.py has the packet.
+# -- Port knocking
 
 
-def _rule_for_key(key: Secret, own_address: str) -> str:
-    """Return the rule that adds the sender of a knock with this gossip key to the set."""
+def _knock_rule(key: Secret, own_address: str) -> str:
+    """Return the rule that admits a machine for a while after it has knocked with this key.
+
+    The kernel itself checks the knock, so new machines are admitted even while the agent is
+    stopped. machine/network/firewall_knock.py builds the packet.
+    """
     from nodeagent.machine.network.firewall_knock import PAYLOAD_BYTES, payload
 
     # The payload begins after the 64 bits of UDP's header.
     expected = f"@th,64,{PAYLOAD_BYTES * 8} 0x{payload(key.reveal(), own_address).hex()}"
     return f"udp dport {port_numbers.FILES_PORT} {expected} update @knocked {{ ip saddr }} accept"
-
-
-# -- Port knocking: with `ports.cluster: closed`, a node keeps knocking at all nodes that it knows.
-#
-# They then let it in before they list it as a member: when it is new, was off for a long time, or
-# has another address. A background thread knocks, because a round can wait for a server's port for
-# a long time.
 
 
 INTERVAL_S = 3.0
@@ -417,7 +413,12 @@ KNOCKS_PER_S = 20
 
 @dataclass
 class PortKnocker:
-    """The agent's loop sets the keys and the addresses, and a thread knocks with them."""
+    """Keeps knocking at all known nodes, if the spec has `ports.cluster: closed`.
+
+    The other nodes then admit this node before they list it as a member: when it is new, has been
+    off for a long time, or has a new address. The agent's loop sets the keys and addresses. A
+    background thread knocks, because a round can spend a long time waiting for a server's port.
+    """
 
     host: Host
     _targets: tuple[tuple[Secret, ...], tuple[str, ...]] = ((), ())  # the keys and the addresses
@@ -428,7 +429,7 @@ class PortKnocker:
         self.update_targets(spec)
 
     def update_targets(self, spec: Spec) -> None:
-        """Read the present keys and addresses; if that fails, the last ones stay in use."""
+        """Read the current keys and addresses; if that fails, keep using the previous ones."""
         if not spec.ports.is_cluster_closed:
             self._targets = ((), ())
             return
@@ -453,7 +454,7 @@ class PortKnocker:
         return tuple(sorted(addresses))
 
     def _surviving_workers(self, spec: Spec) -> list[str]:
-        """Return the addresses of workers missing after a restore: they know no new server."""
+        """Return the addresses of workers missing after a restore, which know no new server."""
         key = KvKeys(spec.key_prefix).restored
         try:
             restored = RestoreRecord.parse(self.host.consul.get(key).get(key, ABSENT).value)

@@ -1,6 +1,6 @@
-"""Image garbage collection, the step `room`: frees disk space by removing the Swarm's old images.
+"""The step `room`: frees disk space by removing the Swarm's old images (garbage collection).
 
-An image is removed only if the Swarm has pulled it, no container uses it, and no service names it,
+An image is removed only if the Swarm pulled it, no container uses it, and no service refers to it,
 now or after a rollback. A manager lists the services itself, and a worker queries the servers.
 Without a recent answer nothing is removed.
 
@@ -38,7 +38,7 @@ MAX_REMOVED = 10  # images, before the age of the answer is checked again
 MAX_NAMED = 5  # images in one message
 
 
-MAX_ANSWER_AGE_S = 20.0  # from the query: how long an answer is awaited, and allows a removal
+MAX_ANSWER_AGE_S = 20.0  # since the query: how long an answer is awaited, and then valid
 MAX_CHARACTERS = 256 * 1024  # of a query that is read: root on a worker can write anything
 
 ORIGINS_FILE = paths.STATE / "image-origins.json"
@@ -60,7 +60,14 @@ class _StoredQuery:
 
 @frozen_dataclass
 class InUseQuery:
-    """Asks which of these hashes belong to images that services need."""
+    """A query for which of these hashes belong to images that services need.
+
+    A worker cannot list services, so it writes the query to its own part of Consul's KV store, and
+    a server adds the answer by compare-and-set. An answer is therefore newer than its query, and
+    the worker can judge the age of both by its own clock. A single list for all workers would have
+    to be rewritten constantly to show that it is up to date, and each write would wake every
+    worker.
+    """
 
     asked_at: int  # in s since 1970, by the worker's clock
     hashes: RefHashes
@@ -86,7 +93,7 @@ class InUseQuery:
         return self.needed is None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
 
     def allows_removal(self, now: float) -> bool:
-        """Whether there is an answer that is recent enough to remove images by it."""
+        """Whether there is an answer that is recent enough for removing images."""
         return self.needed is not None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
 
     def is_unneeded(self, image: StoredImage) -> bool:
@@ -95,21 +102,28 @@ class InUseQuery:
         return self.needed is not None and names <= self.hashes - self.needed
 
     def is_younger_than(self, age_s: float, now: float) -> bool:
-        """Whether it was asked less than `age_s` ago; not if the clock has been set back since."""
+        """Whether the query is younger than `age_s`; False if the clock has been set back."""
         return 0 <= now - self.asked_at < age_s
 
 
 @frozen_dataclass
 class ImageOrigins:
-    """The images that have been classified, by their ids."""
+    """Which images the Swarm pulled and which were added manually, by image id.
 
-    # The tags of each image; the image that was pulled first comes first.
+    The Engine does not record who pulled an image, and a task's container is soon removed. So each
+    image is classified when it is first seen, and the result is stored on disk. An image counts as
+    pulled by the Swarm if it came from a registry, and a task or service refers to each of its
+    tags. Any other image is never removed, even if a service uses it later. Neither is an image
+    that is later given another tag.
+    """
+
+    # The tags of each image, in the order in which the images were pulled.
     pulled_by_swarm: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     added_manually: frozenset[str] = frozenset()
 
     @classmethod
     def parse(cls, text: str | None) -> ImageOrigins:
-        """Read what `dump` has written. After anything else, all images are classified anew."""
+        """Parse the output of `dump`. For any other text, all images are classified again."""
         try:
             data = json_text.parse(text or "")
             pulled_by_swarm = {str(id_): tuple(map(str, tags)) for id_, tags in data["brought"]}
@@ -129,9 +143,9 @@ class ImageOrigins:
         return self.added_manually.union(self.pulled_by_swarm)
 
     def unclassified(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return the images that are still to be classified.
+        """Return the images that have not been classified yet.
 
-        Those without any name are left out: during a pull, an image is listed before its names are.
+        Images without any name are left out: during a pull, an image is listed before its names.
         """
         classified_ids = self.classified_ids
         new_images = [image for image in images if image.id not in classified_ids]
@@ -143,10 +157,10 @@ class ImageOrigins:
         queried: RefHashes = frozenset(),
         needed: RefHashes = frozenset(),
     ) -> ImageOrigins:
-        """Return the origins of the images that the Engine has now.
+        """Return the origins of the Engine's current images.
 
-        `queried` has the hashes for which it is known whether a service uses them, and `needed`
-        those of them that one does.
+        `queried` are the hashes that have been checked against the services, and `needed` is the
+        subset that services use.
         """
         by_id = {image.id: image for image in images}
         pulled_by_swarm = {}
@@ -194,7 +208,7 @@ class RecordOrigins:
 
 @frozen_dataclass(kw_only=True)
 class ImageGcState:
-    """What a member of a native Swarm knows of its images."""
+    """The images of a node in a native Swarm, and the queries about them."""
 
     node: str
     now: float  # in s since 1970
@@ -202,7 +216,7 @@ class ImageGcState:
     origins: ImageOrigins
     own_query: Entry = ABSENT
     open_queries: Mapping[str, Entry] = field(default_factory=dict)  # by node; only on a manager
-    in_use: RefHashes | None = None  # by services; only on a manager that needs to know
+    in_use: RefHashes | None = None  # by services; only on a manager, and only if needed
 
 
 def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
@@ -227,7 +241,7 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     entries = host.consul.get(_nodes_prefix(keys))
     state = replace(state, open_queries=unanswered_queries(keys, entries))
     if state.open_queries or _images_to_query(spec, state):
-        # This comes last, so that the list has every service that has pulled one of these images.
+        # List the services last, so that every service that pulled one of these images is included.
         services = host.engine.swarm_services()
         with_records = service_updates.collect(services, (), keys, host.consul.get(keys.moves))
         state = replace(state, in_use=hash_service_images(with_records))
@@ -245,9 +259,9 @@ def diff(spec: NodeSpec, state: ImageGcState | None) -> Plan:
 
 
 def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
-    """Remove this node's unneeded images, or query which they are.
+    """Remove this node's unneeded images, or ask the servers which images are needed.
 
-    The origins are recorded last, because that fails on a full disk.
+    The origins are recorded last, because that write fails on a full disk.
     """
     key = query_key(KvKeys(spec.key_prefix), state.node)
     to_query = _images_to_query(spec, state)
@@ -284,14 +298,14 @@ def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
 def _updated_origins(
     origins: ImageOrigins, store: ImageStore, query: InUseQuery | None, now: float
 ) -> ImageOrigins:
-    """Classify the new images. One for which no server answers in time is never removed."""
+    """Classify the new images. If no server answers in time, such an image is never removed."""
     if query is None or query.is_awaited(now):
         return origins.updated(store.images)
     return origins.updated(store.images, query.hashes, query.needed or RefHashes())
 
 
 def _shortfall_bytes(spec: NodeSpec, store: ImageStore) -> float:
-    """Return how much less is free than the spec wants; 0 or less if enough is free."""
+    """Return how many more bytes the spec wants to be free; 0 or less if enough is free."""
     return spec.disk.free_share * store.size_bytes - store.free_bytes
 
 
@@ -328,7 +342,7 @@ def _needs_new_query(query: InUseQuery | None, images: Sequence[StoredImage], no
 
 
 def _removals(unneeded: Sequence[StoredImage], shortfall_bytes: float) -> Iterator[Change]:
-    """Yield as few removals as can be enough. If layers are shared, the next round does more."""
+    """Yield the fewest removals that may be enough; with shared layers, later rounds add more."""
     for image in unneeded:
         if shortfall_bytes > 0:
             yield RemoveImage(image)
@@ -368,12 +382,7 @@ def _unused_images(origins: ImageOrigins, images: Iterable[StoredImage]) -> list
     return [free_images[id_] for id_ in origins.pulled_by_swarm if id_ in free_images]
 
 
-# -- The query by which a worker, which cannot list services, learns which of its images they need.
-#
-# The worker writes it to its own part of Consul's KV store, and a server adds the answer by
-# compare-and-set. So an answer is newer than its query, and the worker can judge the age of both by
-# its own clock. One list for all workers could show that it is up to date only by being rewritten
-# all the time, and each write would wake all of them.
+# -- Queries from workers
 
 
 def query_key(keys: KvKeys, node: str) -> str:
@@ -399,9 +408,9 @@ def unanswered_queries(keys: KvKeys, entries: Entries) -> dict[str, Entry]:
 def _answers_to_queries(
     keys: KvKeys, entries: Mapping[str, Entry], in_use: RefHashes
 ) -> Iterator[UpdateRecord]:
-    """Yield the answers to the queries that `unanswered` has returned.
+    """Yield the answers to the queries that `unanswered_queries` returned.
 
-    `in_use` has to come from a list of the services that was made after the queries were read.
+    `in_use` must come from services that were listed after the queries were read.
     """
     for node, entry in sorted(entries.items()):
         query = InUseQuery.parse(entry.value)
@@ -420,14 +429,6 @@ def hash_service_images(workloads: Iterable[service_updates.Workload]) -> RefHas
     return frozenset(map(hash_reference, filter(None, names)))
 
 
-# -- Records which images the Swarm has pulled, and which somebody has added manually.
-#
-# The Engine does not record who pulled an image, and a task's container is soon gone. So each image
-# is classified when it is first seen, and the result is stored on disk. An image is the Swarm's if
-# it came from a registry, and a task or a service names each of its tags. Any other image is never
-# removed, even if a service uses it later. Neither is one that gets another tag.
-
-
 def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
     """Whether tasks and services account for all of the image's tags.
 
@@ -439,20 +440,18 @@ def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
     return bool(named & hash_images([image]))
 
 
-# -- Short hashes of image references: the names by which a service can refer to an image.
-#
-# A service needs an image if the hash of its reference is among the image's hashes. Workers and
-# servers exchange hashes in place of names. A collision only keeps an image that could have been
-# removed.
+# -- Hashes of image references
 
 _ID_DIGITS = 4  # a service may name an image by the beginning of its id
 _DOCKER_HUB_PREFIX = re.compile(r"^((index\.)?docker\.io/)?(library/)?")  # the Engine omits it
 
 
 def hash_reference(name: str) -> str:
-    """Return the hash of an image reference, which is the same for all its spellings.
+    """Return a short hash of an image reference, which is the same for all its spellings.
 
-    If a reference has a digest, the Engine uses that and ignores the tag.
+    A service needs an image if the hash of its reference is among the image's hashes. Workers and
+    servers exchange hashes instead of names. A collision only keeps an image that could have been
+    removed. If a reference has a digest, the Engine uses the digest and ignores the tag.
     """
     id_ = re.fullmatch(r"(?:sha256:)?([0-9a-f]+)", name)
     if id_:
@@ -469,7 +468,7 @@ def hash_images(images: Iterable[StoredImage]) -> RefHashes:
     """Return the hashes of all references by which the Engine would find one of these images."""
     names: list[str] = []
     for image in images:
-        # containerd's store finds an image by its digest also when it has no name left.
+        # containerd's store finds an image by its digest even if it has no name left.
         names += [image.id, f"@{image.id}", *image.tags, *image.digests]
     return frozenset(map(hash_reference, names))
 

@@ -1,6 +1,6 @@
-"""WireGuard on a node: its keys, its peers, and the probe through the tunnel.
+"""WireGuard on a node: its keys, its list of peers, and the probe through the tunnel.
 
-The step `encryption` decides, and this is what it shares with the step `ports` and `diagnose`.
+The steps `encryption` and `ports` and `diagnose` share this module.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.encryption_records import Peer
 from nodeagent.spec.address import IPV4
 
-# -- A node's WireGuard keys, and the list of its peers in the form that wg(8) reads and prints.
+# -- Keys and peers
 
 INTERFACE = "nodeagent-wg"
 KEEPALIVE_S = 25  # so that handshakes need no traffic, and stateful firewalls stay open
 MAX_HANDSHAKE_AGE_S = 190  # WireGuard renews a session after 120 s, and drops it after 180
 _PUBLIC_KEY = re.compile(r"[0-9a-f]{64}")
-# The public key is written last, and shows that the pair is whole. wg gets only pipes: from Ubuntu
-# 25.04 on, AppArmor denies it all files outside /etc/wireguard, also those that it inherits.
+# The public key is written last, and so marks the pair as complete. wg is given only pipes: from
+# Ubuntu 25.04 on, AppArmor denies it all files outside /etc/wireguard, even inherited ones.
 _CREATE_KEY_SCRIPT = """set -e; umask 077; mkdir -p "${1%/*}"
 key=$(wg genkey); public=$(echo "$key" | wg pubkey)
 echo "$key" >"$1.key"; echo "$public" >"$1.new"; sync "$1.key" "$1.new"; mv "$1.new" "$1.pub"
@@ -32,7 +32,7 @@ echo "$key" >"$1.key"; echo "$public" >"$1.new"; sync "$1.key" "$1.new"; mv "$1.
 
 @frozen_dataclass
 class CreateKey:
-    """Have wg(8) create a key pair. The private key is never read by nodeagent."""
+    """Create a key pair with wg(8). nodeagent never reads the private key."""
 
     generation: int
 
@@ -78,31 +78,34 @@ def peers_file(peers: Mapping[str, Peer]) -> str:
 
 
 def silent_peers(peers_text: str, handshakes: str, now: float) -> list[str]:
-    """Return the names in a file of peers that have no session.
+    """Return the names of the peers in `peers_text` that have no recent handshake.
 
-    `handshakes` is what `wg show INTERFACE latest-handshakes` prints.
+    `handshakes` is the output of `wg show INTERFACE latest-handshakes`.
     """
     last = dict(re.findall(r"^(\S+)\t(\d+)$", handshakes, re.MULTILINE))
     peers = re.findall(r"^\[Peer\] # (\S+)\nPublicKey = (\S+)$", peers_text, re.MULTILINE)
     return [name for name, key in peers if now - int(last.get(key, 0)) > MAX_HANDSHAKE_AGE_S]
 
 
-# -- Finds out whether packets through the tunnel reach VXLAN's port; a handshake does not show
-# that.
-#
-# A firewall that admits by interface lets WireGuard's own packets in, and drops those that come out
-# of the tunnel. The kernel has VXLAN's port, so no program can listen there. Instead two rules note
-# the senders: one before any firewall's rules, and one after them all. VXLAN's packets count too.
+# -- Probes through the tunnel
 
-TABLE = "nodeagent_held"  # which data/ports/tables.sh keeps through a firewall's reload
+TABLE = "nodeagent_held"  # data/ports/tables.sh keeps it when a firewall reloads
 ARRIVED, PASSED = "tunnel_arrived", "tunnel_passed"  # its sets
 FIREWALL_ADVICE = f"let the nodes' firewalls accept the packets of the interface {INTERFACE}"
-# -400 puts fragments together, and firewalls begin with iptables' table `raw`, at -300.
+# Fragments are reassembled at -400, and firewalls begin with iptables' table `raw`, at -300.
 _HOOKS = {ARRIVED: "prerouting priority -399", PASSED: "input priority 2147483647"}
 
 
 def probe_rules(vxlan_port: int) -> str:
-    """Return the sets and chains for the table of the step `ports`. They drop nothing."""
+    """Return the nftables sets and chains that record whose packets reach the VXLAN port.
+
+    A handshake does not prove that they do: a firewall that filters by interface can admit
+    WireGuard's own packets, and drop those that come out of the tunnel. The kernel owns the VXLAN
+    port, so no program can listen there. Instead, two rules record the senders of probes and of
+    real VXLAN packets: one before any firewall's rules, and one after all of them.
+
+    The rules go into the table of the step `ports`, and drop nothing.
+    """
     text = ""
     for name, hook in _HOOKS.items():
         text += (
@@ -118,5 +121,5 @@ def list_set_command(name: str) -> tuple[str, ...]:
 
 
 def addresses_in(listing: str) -> frozenset[str]:
-    """Return the senders in what `list_set_command` has printed."""
+    """Return the sender addresses in the output of `list_set_command`."""
     return frozenset(re.findall(r"\d+\.\d+\.\d+\.\d+", listing))

@@ -1,1 +1,1 @@
-"""What a person runs once on a node: `recover`, `reset`, `bake`, and the list of due updates."""
+"""Operations that a person runs once on a node, such as `recover`, `reset` and `bake`."""

@@ -1,4 +1,4 @@
-"""The part of an adoption that runs on the node: its record, its options, and its release."""
+"""The node's part of an adoption: recording it, switching its options, and releasing the node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
 
 @frozen_dataclass
 class Autolock:
-    """Unlocks a manager that a command restarts. The key is held only in that command's memory."""
+    """Unlocks a manager of a Swarm with autolock, after `adopt` or `reset` restarts its Engine.
+
+    The unlock key is held only in the memory of that command.
+    """
 
     host: Host
     key: Secret = Secret("")
@@ -72,7 +75,7 @@ class Autolock:
 def adopt(
     host: Host, spec_file: Path, secrets_file: Path | None, say: ReportProgress, *, is_plan: bool
 ) -> None:
-    """Record the adoption, and install: the agent does the rest."""
+    """Record the adoption and install nodeagent. The agent does the rest."""
     node = load(spec_file, Spec)
     adoption = adoption_record(node, host)
     say(
@@ -115,7 +118,7 @@ def prepare_for_reset(autolock: Autolock, say: ReportProgress) -> None:
 
 
 def adoption_record(spec: Spec, host: Host) -> Adoption:
-    """Return this machine's adoption record; raises RefusedError if it does not fit the spec."""
+    """Return this machine's adoption record; raises RefusedError if it cannot be adopted."""
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
         state = info.swarm.state if info else "not running"
@@ -148,7 +151,7 @@ def can_be_drained(drainer: DrainClient) -> bool:
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=CONSUL_LEADER_TIMEOUT_S):
         with contextlib.suppress(HostError):
             if host.consul.leader():
-                drainer.current_request()  # a leader that has just gone may still be named
+                drainer.current_request()  # Consul may still report a leader that has just gone
                 return drainer.is_drain_supported()
     return False
 
@@ -156,10 +159,10 @@ def can_be_drained(drainer: DrainClient) -> bool:
 def switch_options(
     drainer: DrainClient, converge: Callable[[], Cycle], say: ReportProgress, *, is_as_found: bool
 ) -> None:
-    """Drain this node, and switch it to its spec's options, or back to how it was found.
+    """Drain this node, and switch it to its spec's options, or back to its original options.
 
-    `converge` runs its steps until they are done. Raises RefusedError if the node cannot be drained
-    or is blocked; repeating the call continues from there.
+    `converge` runs the steps until they are done. Raises RefusedError if the node cannot be drained
+    or is blocked. Repeating the call resumes the switch.
     """
     files = drainer.host.files
     adoption = Adoption.read(files)
@@ -169,7 +172,7 @@ def switch_options(
         _drain(drainer, say)
         files.write(paths.ADOPTED, replace(adoption, is_as_found=is_as_found).dump(), 0o600)
     elif is_as_found and not _has_options_drain_request(drainer):
-        return  # also if its cluster was never formed
+        return  # even if its cluster was never formed
     cycle = converge()
     if not cycle.is_ready:
         raise RefusedError(cycle.message)
@@ -205,7 +208,7 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
 
 
 def release(spec: Spec, host: Host) -> None:
-    """Stop the agent, and have the servers forget this node but leave its Engine in the Swarm."""
+    """Stop the agent, and make the servers forget this node but leave its Engine in the Swarm."""
     if host.systemd.unit(paths.AGENT_UNIT).exists:
         DisableUnit(paths.AGENT_UNIT).apply(host)
     key = KvKeys(spec.key_prefix).leaving(host.network.hostname())

@@ -1,8 +1,8 @@
-"""Renders what nodeagent runs on this node as a docker-compose.yml.
+"""Renders the containers that nodeagent runs on this node as a docker-compose.yml.
 
-It is generated from the System Engine's description of its containers, not from the spec, so it
-shows how they really run. Where systemd runs Consul, it shows the container that would do the same.
-Nothing reads the file; it is for people who want to see or to rebuild the setup.
+The file is generated from the System Engine's description of its containers, not from the spec, so
+it shows how they actually run. If systemd runs Consul, it shows an equivalent container. Nothing
+reads the file; it is for people who want to inspect or rebuild the setup.
 """
 
 from __future__ import annotations

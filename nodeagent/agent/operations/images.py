@@ -1,4 +1,12 @@
-"""Images: `bake` installs what all nodes share, and `seal` removes what no clone may have."""
+"""Prepares a machine to become an image from which nodes are cloned.
+
+`bake` installs what every node of a cluster needs, so that a clone's first boot downloads nothing
+and restarts nothing. `seal` then removes everything that is specific to this machine, such as its
+keys and ids, and `verify-image` lists any of it that remains.
+
+`seal` and `verify-image` share one table, `_not_to_be_cloned`. Every new file that nodeagent writes
+on nodes has to be added there, unless it is safe to clone.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +42,7 @@ from nodeagent.shared import baked_settings
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import NodeSpec, for_role
 
-# -- Prepares a machine to become an image from which nodes are cloned (`nodeagent bake`).
-#
-# It gets what every node of a cluster needs, so that a clone's first boot downloads nothing and
-# restarts nothing. `seal` then removes what is specific to this machine.
+# -- Baking
 
 log = logging.getLogger(__name__)
 
@@ -46,11 +51,11 @@ RETRY_S = 0.5
 
 
 def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
-    """Prepare on this machine what the cluster's nodes have in common.
+    """Install on this machine what the cluster's nodes have in common.
 
-    That is Consul's image or program, the Engine's options, and the kernel's command line. For a
-    classic Swarm it is the Swarm's image, too; its Engine options name the node, so they are left
-    to the clones.
+    That is Consul's image or binary, the Engine's options, and the kernel's command line. For a
+    classic Swarm it includes the Swarm's image, but not its Engine options, which are specific to
+    each node.
 
     Raises RefusedError when an operator must act, and HostError after `BAKE_TIMEOUT_S`.
     """
@@ -64,7 +69,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     node = replace(
         resolved,
         address=_any_address(host),
-        swarm=replace(cluster.swarm, mode="native"),  # whose options name no node
+        swarm=replace(cluster.swarm, mode="native"),  # its options are the same on all nodes
         kernel=replace(cluster.kernel, reboot="never"),  # the clones' first boot is the reboot
     )
 
@@ -76,7 +81,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
             raise RefusedError(cycle.message)
     else:
         raise HostError("bake", "this machine", cycle.message)
-    if node.consul.runtime != "unit":  # else clones give the archive to further machines
+    if node.consul.runtime != "unit":  # with a unit, clones serve the archive to new machines
         apply(RemoveTree(paths.IMAGES), host)  # the archives have been loaded or unpacked
     drop_in = consul_binary.drop_in_change(node, host)
     if drop_in is not None:
@@ -88,7 +93,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
 
 
 def _any_address(host: Host) -> str:
-    """Return an address of this machine: the steps ask for one, and any will do."""
+    """Return any address of this machine, because the steps require one."""
     for interface in host.network.interfaces():
         address = interface.address.partition("/")[0]
         if not address.startswith("127."):
@@ -120,11 +125,7 @@ _CLASSIC_SWARM_STEP = Step(
 )
 
 
-# -- Removes from a machine what its clones must not have, before it becomes an image.
-#
-# `seal` removes everything that is specific to this machine, such as its keys and ids, and
-# `verify-image` lists whatever of that remains. The two share one table, `_not_to_be_cloned`. Every
-# new file that the program writes on nodes has to be added there, unless clones may have it.
+# -- Sealing and verifying
 
 
 # The units that would recreate what `seal` removes. The agent is the first to be stopped, as it
@@ -144,10 +145,11 @@ _UNITS_TO_STOP = (
 def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tuple[Path, ...]]:
     """Return the files that must not be in an image, keyed by the reason.
 
-    The last part of a path may be a pattern. `data_root` is that of the user's Engine.
+    The last component of a path may be a pattern. `data_root` is the data root of the user's
+    Engine.
 
     Sources for the files of other programs: https://systemd.io/BUILDING_IMAGES/, `cloud-init
-    clean`, and what DigitalOcean has its vendors remove (marketplace-partners,
+    clean`, and DigitalOcean's clean-up script for vendors (marketplace-partners,
     scripts/90-cleanup.sh).
     """
     ssh = Path("/etc/ssh")
@@ -245,7 +247,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
 
 @frozen_dataclass
 class Leftover:
-    """Something that must not be in an image, and the change that removes it."""
+    """A file or directory that must not be in an image, and the change that removes it."""
 
     path: Path
     reason: str  # what would happen to the clones
@@ -255,8 +257,8 @@ class Leftover:
 
     def apply(self, host: Host) -> None:
         if self.path == paths.MACHINE_ID:
-            # Emptied, not removed: without the file, systemd takes the next boot for the machine's
-            # very first and enables all units anew (machine-id(5)).
+            # Emptied, not removed: without the file, systemd treats the next boot as the first, and
+            # enables all units again (machine-id(5)).
             host.files.write(self.path, "", 0o444)
         else:
             host.files.remove_tree(self.path)
@@ -273,7 +275,7 @@ class Leftover:
 
 
 def leftovers(host: Host) -> Iterator[Leftover]:
-    """Find what must not be in an image and is on this machine."""
+    """Yield the files on this machine that must not be in an image."""
     homes = [Path("/root")]
     for user in host.files.names(Path("/home")):
         homes.append(Path("/home") / user)
@@ -294,7 +296,7 @@ def _matching_paths(pattern: Path, host: Host) -> Iterator[Path]:
 
 
 def _may_stay(path: Path, host: Host) -> bool:
-    """Whether a file of the table is harmless here, or holds what its owner would lose."""
+    """Whether a listed file may stay, because it is harmless or contains the owner's networks."""
     if path == paths.MACHINE_ID:
         machine_id = host.files.read(path) or ""
         return not identity.is_machine_id(machine_id.strip())
@@ -325,8 +327,8 @@ class RunBestEffort:
 def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> None:
     """Remove what must not be in an image, and keep what `bake` has prepared.
 
-    After a kill, a second run continues. Unless `force`, it raises RefusedError when a member of a
-    cluster or the last copy of a key would be lost.
+    An interrupted run can be repeated. Without `force`, raises RefusedError if a cluster member or
+    the last copy of a key would be lost.
     """
     if not force:
         _refuse_losses(host)
@@ -349,7 +351,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
 
 
 def _refuse_losses(host: Host) -> None:
-    """Raise RefusedError when something would be lost that somebody may need."""
+    """Raise RefusedError if sealing would destroy something that may still be needed."""
     losses = [*reset.losses(host)]
     if not host.files.exists(paths.IDENTITY):  # else `nodeagent leave` leaves the Swarm, too
         swarm_state = swarm_mode.data_root(host) / swarm_mode.SWARM_STATE
@@ -361,7 +363,7 @@ def _refuse_losses(host: Host) -> None:
 
 
 def verify(host: Host, root: Path | None, *, is_json: bool) -> Exit:
-    """Return 0 when the image is fit to be cloned, and 3 when something must be removed first.
+    """Return 0 if the image is safe to clone, and 3 if something must be removed first.
 
     An image that is mounted at `root` is only read: none of its programs is run.
     """

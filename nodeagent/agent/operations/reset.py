@@ -1,9 +1,9 @@
 """Removes nodeagent from a machine, and restores the owner's files to their original state.
 
-The steps know what they changed, so `reset` has each of them revert its changes (`Step.undo`).
-Before that it stops what runs in the Engines, and afterwards it removes the program's own files.
-Those include the owner's originals, so they stay if a step could not revert its changes. The
-program itself is removed last, so until then the command can be repeated, for example after a kill.
+Each step knows what it changed, so `reset` makes the steps revert their changes (`Step.undo`).
+Before that it stops what is running in the Engines, and afterwards it removes nodeagent's own
+files. These include the owner's originals, so they are kept if a step could not revert its changes.
+The program itself is removed last, so an interrupted command can be repeated.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from nodeagent.spec.keys import Backups, Ports, Updates
 
 log = logging.getLogger(__name__)
 
-# The program makes these where they are missing. They are removed if nothing else is in them.
+# nodeagent creates these directories if they are missing. They are removed if they are empty.
 _DIRECTORIES_TO_PRUNE = (
     paths.ENGINE_DROP_IN.parent,
     paths.SYSTEM_ENGINE_DROP_IN.parent,
@@ -62,13 +62,13 @@ _DIRECTORIES_TO_PRUNE = (
     paths.GRUB_DROP_IN.parent,
     paths.DAEMON_JSON.parent,
 )
-# What the program runs in the System Engine.
+# The containers that nodeagent runs in the System Engine.
 _CONTAINERS = (
     classic_swarm.JOIN_CONTAINER,
     classic_swarm.MANAGER_CONTAINER,
     consul_config.CONTAINER,
 )
-# All that is below these is the program's.
+# Everything below these directories belongs to nodeagent.
 _OWN_DIRECTORIES = (
     paths.SYSTEM_ENGINE_SOCKET.parent,
     paths.STATE,
@@ -88,7 +88,7 @@ class ResetRequest:
 
 @frozen_dataclass
 class RemoveImages:
-    """Remove all images that the System Engine has."""
+    """Remove all images from the System Engine."""
 
     def __str__(self) -> str:
         return "remove all images from the System Engine"
@@ -99,7 +99,7 @@ class RemoveImages:
 
 @frozen_dataclass
 class Unmount:
-    """Unmount what dockerd leaves mounted when it ends: its containers' network namespaces."""
+    """Unmount the containers' network namespaces, which dockerd leaves mounted when it exits."""
 
     path: Path
 
@@ -113,7 +113,7 @@ class Unmount:
 
 @frozen_dataclass
 class RemoveIfEmpty:
-    """Remove a directory that the program may have made, unless something is in it."""
+    """Remove a directory that nodeagent may have created, if it is empty."""
 
     path: Path
 
@@ -132,7 +132,7 @@ class RemoveProgram:
     systemd runs `rm`, so that it finishes even if this process is killed.
     """
 
-    command: Path  # the link among the machine's commands; PROGRAM if that one is the owner's
+    command: Path  # the link on the PATH; PROGRAM if that file is the owner's
 
     def __str__(self) -> str:
         return f"remove {paths.PROGRAM}"
@@ -143,9 +143,9 @@ class RemoveProgram:
 
 
 def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
-    """Print what became of each of the owner's files, and return 0 when all are restored.
+    """Run `nodeagent reset`: print the result of each step, and return 0 if all are reverted.
 
-    Raises RefusedError while the agent runs or the node is paused, and where something would be
+    Raises RefusedError while the agent is running or the node is paused, and if something would be
     lost that the given options do not allow.
     """
     pause.refuse_if_paused(host.files)
@@ -169,7 +169,7 @@ def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
 
 
 def _confirm_losses(needed_options: set[str], request: ResetRequest) -> None:
-    """Ask on a terminal if the options allow a loss. If one is missing, a refusal follows."""
+    """Ask for confirmation if the options allow a loss. Otherwise `refuse_losses` refuses."""
     is_given = {"--force": request.force, "--drop-secrets": request.drop_secrets}
     if not needed_options or not all(is_given[option] for option in needed_options):
         return
@@ -180,7 +180,7 @@ def _confirm_losses(needed_options: set[str], request: ResetRequest) -> None:
 
 
 def losses(host: Host) -> dict[str, str]:
-    """Return what a reset would destroy that somebody may still need.
+    """Return what a reset would destroy that may still be needed.
 
     The keys are messages that describe a loss and what to do first. The values are the options of
     `reset` that allow the loss.
@@ -221,9 +221,9 @@ def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
 def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -> Cycle:
     """Remove all of nodeagent, and return the result of each step's `undo`.
 
-    Unless that cycle is ready, the program and its files are still there. Raises HostError when
-    something outside fails, and SpecError when the spec is wrong: the steps need it to know what
-    they changed. Either way the command can be repeated.
+    Unless that cycle is ready, the program and its files are kept. Raises HostError if an outside
+    system fails, and SpecError if the spec is invalid, because the steps need it to know what they
+    changed. In both cases the command can be repeated.
     """
     for change in engine_cleanup_changes(host):
         apply(change, host)
@@ -250,9 +250,9 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
 
 
 def engine_cleanup_changes(host: Host) -> list[Change]:
-    """Leave the Swarm if it is the cluster's; remove the tunnel and the System Engine's containers.
+    """Leave the cluster's Swarm, and remove the tunnel and the System Engine's containers.
 
-    A Swarm that the owner made is left alone. `seal` does the same before it makes an image.
+    A Swarm that the owner created is not left. `seal` applies the same changes.
     """
     changes: list[Change] = []
     if _is_in_the_clusters_swarm(host):
@@ -278,16 +278,16 @@ def _is_in_the_clusters_swarm(host: Host) -> bool:
 
 
 def is_adopted(host: Host) -> bool:
-    """Whether the Engine was in its Swarm before nodeagent came, and is to stay there."""
+    """Whether the Engine was in its Swarm before nodeagent was installed, and must stay in it."""
     return host.files.exists(paths.ADOPTED)
 
 
 def _image_removals(host: Host) -> list[Change]:
     """Return the changes that remove the System Engine's images, which containerd may store.
 
-    They are then outside the Engine's data directory, and removing them needs a running Engine.
-    Where systemd runs Consul, the System Engine is stopped. Starting it also starts any containers
-    that an older release has left in it, so those are removed first.
+    In that case they are outside the Engine's data directory, and only a running Engine can remove
+    them. If systemd runs Consul, the System Engine is stopped. Starting it also starts any
+    containers that an older release left in it, so those are removed first.
     """
     unit_file = paths.UNITS / paths.SYSTEM_ENGINE_UNIT
     if not host.files.exists(unit_file):
@@ -301,7 +301,7 @@ def _image_removals(host: Host) -> list[Change]:
 
 
 def _own_file_removals(host: Host) -> list[Change]:
-    """Remove what the program and its installation have put on this machine, itself last."""
+    """Return the changes that remove nodeagent's own files, with the program itself last."""
     changes: list[Change] = []
     changes += host_firewall.changes_to_close(host)
     changes += _unit_removals(host)

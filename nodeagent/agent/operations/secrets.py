@@ -1,13 +1,13 @@
 """Rotates the keys of a running cluster: distribute the new key, use it, then drop the old one.
 
 For the keys that are derived from the cluster's secrets (gossip, tokens, CA), each of these phases
-is one compare-and-set of the servers' secrets in Consul. Each node's agent applies what it finds
-there, and records the serial. The next phase begins when every node has done so. The command can
-therefore be killed at any time: the cluster works with both keys, and the same command continues
-from the phase in Consul.
+is one compare-and-set of the servers' secrets in Consul. Each node's agent applies those secrets,
+and records their serial. The next phase begins when every node has done so. The command can
+therefore be interrupted at any time: the cluster works with both keys, and repeating the command
+resumes at the phase that is stored in Consul.
 
-The Swarm generates its own join tokens, and they are replaced in one step. For WireGuard, each
-node replaces its own key.
+The Swarm generates its own join tokens, which are replaced in one step. For WireGuard, each node
+replaces its own key.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ WAITING_HINT = (
 
 @frozen_dataclass
 class Rotation:
-    """One run of the command, on a server.
+    """One run of `nodeagent secrets rotate`, on a server.
 
-    `say` gets a line for each step, and `without` names nodes that are not waited for.
+    `say` receives a line for each step, and `without` lists the nodes not to wait for.
     """
 
     spec: Spec
@@ -55,7 +55,7 @@ class Rotation:
     without: Collection[str] = ()
 
     def run(self, kind: Purpose | Literal["swarm", "wireguard"]) -> None:
-        """Rotate one kind of keys, and say what the owner has to do next."""
+        """Rotate one kind of key, and print what the owner has to do next."""
         if kind == "swarm":
             self.rotate_swarm()
         elif kind == "wireguard":
@@ -69,10 +69,10 @@ class Rotation:
             )
 
     def rotate(self, purpose: Purpose) -> None:
-        """Replace the key of this purpose on every node, so that the old one is worthless.
+        """Replace the key for this purpose on every node, so that the old key is no longer valid.
 
-        Continues a rotation that was interrupted. Raises UsageError while a key of another purpose
-        is being rotated, and HostError when somebody else rotates keys at the same time.
+        Resumes an interrupted rotation. Raises UsageError while a key for another purpose is being
+        rotated, and HostError if another rotation is running at the same time.
         """
         current = self._latest_secrets()
         if current.rotating not in ("", purpose):
@@ -84,24 +84,26 @@ class Rotation:
             current = self._publish(current, self._with_new_key(current, purpose))
         if current.phase == "spread":
             self._wait_applied(current, f"every node to know the new {purpose} key")
-            # Only now: a node that is away when a gossip key is installed does not get it later.
+            # Not earlier: a node that is down when a gossip key is installed does not receive it
+            # later.
             self._change_keyring("install", current, -1)
             current = self._publish(current, _with_new_key_in_use(current))
         self._change_keyring("use", current, 0)
         self._wait_applied(current, f"every node to use the new {purpose} key")
         self._change_keyring("remove", current, 1)
         current = self._publish(current, _without_old_key(current))
-        # A node that is away now has the new key, and forgets the old one when it is back.
+        # A node that is down by now already has the new key, and drops the old key when it returns.
         self._wait_applied(
             current, f"every node to forget the old {purpose} key", include_absent=False
         )
 
     def rotate_swarm(self) -> None:
-        """Have the Swarm make new join tokens, and publish them: the old ones become invalid."""
+        """Make the Swarm create new join tokens, which invalidates the old ones; publish them."""
         consul = self.host.consul
         engine = self.host.engine
         keys = swarm_records.SwarmKeys.from_spec(self.spec)
-        # What can fail comes first: until the new tokens are published, nobody can join.
+        # Read the record first, because that can fail: no node can join between the rotation and
+        # the publication of the new tokens.
         state = consul.get(keys.state).get(keys.state)
         if state is None:
             raise HostError("publish", "the join tokens", "this cluster has no Swarm yet")
@@ -169,7 +171,7 @@ class Rotation:
         )
 
     def _publish(self, old: ServerSecrets, new: ServerSecrets) -> ServerSecrets:
-        """Put new secrets into Consul, if `old` are still the latest; return them with a serial."""
+        """Write `new` to Consul if `old` is still current, and return it with its new serial."""
         new = replace(new, serial=old.serial + 1)
         text = cluster_secrets.dump(new).reveal()
         entry = self._published_entry() or ABSENT
@@ -258,7 +260,7 @@ def _without_old_key(current: ServerSecrets) -> ServerSecrets:
 
 
 def rotate_wireguard(spec: Spec, host: Host) -> None:
-    """Have each node replace its key; one that is down does so when it is back."""
+    """Make each node replace its key. A node that is down does so when it returns."""
     cluster = ClusterTunnels.read(spec, host)
     record = cluster.record
     if record is None:

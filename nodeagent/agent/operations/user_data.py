@@ -1,8 +1,9 @@
-"""Derives the cluster file for further machines from a running cluster.
+"""Derives the cluster file for additional machines from a running cluster.
 
-`nodeagent user-data --role ROLE` on a server needs no cluster file: the server's own spec has all
-that the nodes share, and what has changed since is read from the running cluster. New machines get
-the program and Consul's image from the servers, so their user-data needs no other download source.
+`nodeagent user-data --role ROLE` on a server needs no cluster file: the server's own spec contains
+all shared settings, and values that may have changed are read from the running cluster. New
+machines download nodeagent and Consul's image from the servers, so their user-data needs no other
+download source.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from nodeagent.spec.keys import Agent, Cluster, Consul, Restore
 
 
 def running_cluster(host: Host) -> Cluster:
-    """Return the cluster file for user-data of further machines.
+    """Return the cluster file for the user-data of additional machines.
 
-    Raises UsageError where this node cannot give them what they need, and HostError.
+    Raises UsageError if this node cannot provide what they need, and HostError.
     """
     node = _own_spec(host)
     if node is None or not node.is_server:
@@ -42,7 +43,7 @@ def running_cluster(host: Host) -> Cluster:
             "here once with that file, or name a cluster file"
         )
 
-    # A node's spec has all that the cluster file has, and some more.
+    # A node's spec is a superset of the cluster file.
     values = {}
     for field in dataclasses.fields(Cluster):
         values[field.name] = getattr(node, field.name)
@@ -78,12 +79,12 @@ def _address_for_all_nodes(node: spec.Spec, host: Host) -> str:
         return str(network)
     wider = address_for_any_subnet(own_address)
     if network.prefixlen < 32 and find_address(wider, interfaces) != own_address:
-        return str(network)  # further machines are likely to have two such addresses, too
+        return str(network)  # new machines probably have two such addresses too
     return wider
 
 
 def _current_join(node: spec.Spec, host: Host) -> tuple[str, ...]:
-    """Return the servers' DNS names from the spec, and the servers' present addresses."""
+    """Return the servers' DNS names from the spec, and the servers' current addresses."""
     names = [entry for entry in node.join if is_dns_name(entry)]
     addresses = []
     for member in host.consul.members():
@@ -96,7 +97,7 @@ def _current_join(node: spec.Spec, host: Host) -> tuple[str, ...]:
 
 
 def _consul_source(consul: Consul, host: Host) -> Consul:
-    """Return new machines' source of Consul: this node's archive, or the image from this node."""
+    """Return where new machines get Consul: the same archive, or the image from this node."""
     if consul.archive or consul.runtime == "binary":
         return consul
     digest = _image_archive(consul, host)
@@ -104,9 +105,9 @@ def _consul_source(consul: Consul, host: Host) -> Consul:
 
 
 def _image_archive(consul: Consul, host: Host) -> str:
-    """Return the digest of a file with Consul's image, which this node keeps for new machines.
+    """Return the digest of the archive of Consul's image that this node keeps for new machines.
 
-    Where systemd runs Consul, the file is there already. Else it is made once for each image.
+    If systemd runs Consul, the archive already exists. Otherwise it is created once per image.
     """
     if consul.sha256 and host.files.exists(paths.IMAGES / consul.sha256):
         return consul.sha256

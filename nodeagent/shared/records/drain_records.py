@@ -1,10 +1,11 @@
-"""The records that nodes and servers exchange about a drain.
+"""The records that nodes and servers exchange about a drain, and the drain's timeouts.
 
 - `DrainRequest`: asks for a node to be drained. It is in Consul at `nodes/NODE/drain`, where root
   on a worker can write anything.
 - `DrainStatus`: the progress of that request, at `nodes/NODE/moved`.
 - `Cordon`: what a server has done to the node, as a label of the node in the Swarm. It is written
   in one update with the availability, so the node's original availability cannot get lost.
+- `DrainedNodes`: the nodes that an operator has drained or paused, and since when.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ _MAX_MESSAGE_LENGTH = 600
 # The reasons for which a node is drained.
 MANUAL = "asked"  # by `nodeagent drain`
 LEAVE = "leave"
-OPTIONS = "options"  # its Engine is restarted to get the spec's options
+OPTIONS = "options"  # its Engine is restarted to apply the spec's options
 REBOOT = "reboot"
 SHUTDOWN = "shutdown"
 TERMINATION_NOTICE = "notice"  # the provider has announced that it will terminate the machine
 UPDATE = "update"
 SHUTDOWN_REASONS = (REBOOT, SHUTDOWN, TERMINATION_NOTICE)  # such a drain ends at the next boot
 
-MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
+MOVE_TIMEOUT_S = 300  # the default time for new tasks to start running
 MAX_MOVE_TIMEOUT_S = 3600
 
 # For a server's first response, or an election; a machine that shuts down waits no longer.
@@ -68,14 +69,13 @@ class DrainRequest:
     reason: Annotated[str, json_records.Key("why")]
     # The node's id in Consul, so that the request does not apply to a new machine of the same name.
     machine_id: Annotated[str, json_records.Key("machine")] = ""
-    timeout_s: Annotated[int, json_records.Key("within_s")] = (
-        MOVE_TIMEOUT_S  # for new tasks to start running
-    )
+    # For new tasks to start running.
+    timeout_s: Annotated[int, json_records.Key("within_s")] = MOVE_TIMEOUT_S
     is_forced: bool = False  # drain the node even if a new task does not run, or lacks its data
 
     @classmethod
     def for_restart(cls, now: float) -> DrainRequest:
-        """Return an agent's own request. It is forced, as the restart would end the tasks too."""
+        """Return an agent's own request. It is forced, as the restart stops the tasks anyway."""
         return cls(str(int(now * 1000)), OPTIONS, is_forced=True)
 
     @property
@@ -91,7 +91,7 @@ class DrainRequest:
 
     @classmethod
     def parse(cls, text: str) -> DrainRequest | None:
-        """Read what `dump` returned; None for anything else, also if a key is missing."""
+        """Parse the output of `dump`; None for any other text, or if a key is missing."""
         try:
             data = json_text.parse(text)
             request = json_records.from_json(cls, data)
@@ -112,7 +112,7 @@ class DrainStatus:
     id: str  # of the request
     state: str  # moving | done | stopped
     message: Annotated[str, json_records.Key("sentence")]
-    local_data: tuple[LocalData, ...] = ()  # the services for whose data it has stopped
+    local_data: tuple[LocalData, ...] = ()  # the services whose data has stopped the drain
 
     def dump(self) -> str:
         return json_records.dump(self)
@@ -128,19 +128,18 @@ class DrainStatus:
 
 @frozen_dataclass
 class Cordon:
-    """Says that a server keeps new tasks off a node, and how to undo that."""
+    """Records that a server is keeping new tasks off a node, and how to undo that."""
 
     id: str  # of the request
     reason: Annotated[str, json_records.Key("why")]
     original_availability: Annotated[str, json_records.Key("had")]  # restored when the drain ends
-    # Set by the server; any other was set by the owner.
+    # The availability that the server set. Any other value on the node was set by the owner.
     availability: Annotated[str, json_records.Key("has")]
     since: json_records.Seconds  # since 1970
     # The services that cannot move, by name, each with the reason.
     unmovable: Annotated[Mapping[str, str], json_records.Key("stay")] = field(default_factory=dict)
-    problem: Annotated[str, json_records.Key("trouble")] = (
-        ""  # why draining would degrade a service
-    )
+    # Why draining would degrade a service.
+    problem: Annotated[str, json_records.Key("trouble")] = ""
 
     @classmethod
     def from_node(cls, node: SwarmNode) -> Cordon | None:
@@ -160,16 +159,13 @@ def availability_without_cordon(node: SwarmNode) -> str:
     return cordon.original_availability
 
 
-# -- Records which nodes an operator has drained or paused in the Swarm, and since when.
-#
-# Only managers see that, and the Swarm does not store the time. So managers write it to Consul,
-# where `diagnose` can read it on every node.
+# -- Manually drained nodes
 
 DrainedNodes = dict[str, tuple[str, float]]  # by a node's name: drain | pause, and since when
 
 
 def parse(text: str) -> DrainedNodes:
-    """Read the record. A damaged one counts as empty, and is then written anew."""
+    """Parse the record of drained nodes. A damaged record counts as empty, and is rewritten."""
     try:
         items = json_text.parse(text or "{}").items()
         return {
@@ -181,9 +177,11 @@ def parse(text: str) -> DrainedNodes:
 
 
 def publish(host: Host, keys: KvKeys) -> None:
-    """Update the record from the Swarm; raises HostError if this node is not a manager.
+    """Update the record of drained nodes; raises HostError if this node is not a manager.
 
-    A node that the servers have drained, for an update or because it leaves, is left out.
+    Only managers see a node's availability, and the Swarm does not store when it changed. So
+    managers write both to Consul, where `diagnose` can read them on every node. A node that the
+    servers have drained, for an update or because it is leaving, is left out.
     """
     entry = host.consul.get(keys.drained_nodes).get(keys.drained_nodes, ABSENT)
     before = parse(entry.value)

@@ -11,12 +11,12 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.records.kv_keys import Name
 
-#: The cluster goes from one phase to the next only when all nodes are in it, in either direction.
-#: So no node ever sends what another one does not take.
+#: The cluster moves to the next phase, in either direction, only when all nodes have reached the
+#: current one. So no node ever sends packets that another node would drop.
 Phase = Literal[
     "off",
-    "connecting",  # the nodes shake hands, and send in the clear
-    "sending",  # they send through the tunnel, and still take packets from outside of it
+    "connecting",  # the nodes exchange handshakes, and still send unencrypted
+    "sending",  # they send through the tunnel, and still accept packets from outside it
     "on",
 ]
 PHASES: tuple[Phase, ...] = get_args(Phase)
@@ -31,13 +31,13 @@ class Peer:
 
 @frozen_dataclass
 class Tunnels:
-    """What the servers have decided. While encryption is off, there is no such record."""
+    """The cluster's phase and peers, as set by the servers. Absent while encryption is off."""
 
     phase: Phase
     vxlan_port: int  # the Swarm's data path port
     generation: int  # of the keys; a rotation increases it
     peers: Mapping[Name, Peer]  # by the node's name
-    probes_new_nodes: bool = False  # a server does; those of release 0.3.0 do not
+    probes_new_nodes: bool = False  # a server sends probes; servers of release 0.3.0 do not
 
     @classmethod
     def parse(cls, text: str | None) -> Tunnels | None:
@@ -49,10 +49,10 @@ class TunnelReport:
     """What a node reports to the servers."""
 
     is_wanted: bool  # by its spec
-    phase: Phase = "off"  # that its kernel has
+    phase: Phase = "off"  # that is active in its kernel
     public_key: str = ""
     generation: int = 0
-    # Only in the phase `connecting`: with how many peers it has tried, and which do not answer.
+    # Only in the phase `connecting`: how many peers the node has, and which of them do not answer.
     peer_count: int = 0
     silent_peers: tuple[str, ...] = ()
     problem: str = ""  # why it cannot take part
@@ -64,7 +64,7 @@ class TunnelReport:
 
 @frozen_dataclass
 class TunnelSettings:
-    """What a node's kernel is to have, also after a boot; data/encryption/tunnel.sh reads it."""
+    """A node's tunnel settings, which data/encryption/tunnel.sh applies, including at boot."""
 
     phase: Phase
     vxlan_port: int
@@ -78,7 +78,7 @@ class TunnelSettings:
         return json_records.parse(cls, text)
 
 
-# -- Says whether the containers' traffic between the nodes is encrypted.
+# -- Status messages
 
 MESSAGES: Mapping[Phase, str] = {
     "off": "containers' traffic between the nodes is not encrypted",
@@ -89,7 +89,7 @@ MESSAGES: Mapping[Phase, str] = {
 
 
 def read_phase(probes: Probes) -> Phase | None:
-    """Return the cluster's phase as this node has it; None if that cannot be read."""
+    """Return the phase that this node is in; None if it cannot be read."""
     try:
         settings = TunnelSettings.parse(probes.read(str(paths.WIREGUARD_SETTINGS)))
     except (HostError, OSError):

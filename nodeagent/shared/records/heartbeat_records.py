@@ -1,7 +1,7 @@
-"""What the servers record about the heartbeat, and how `status` words it.
+"""The servers' record of the heartbeat, and its message in `status`.
 
-The address itself is in `KvKeys.heartbeat_url`, which only servers can read. This record never has
-more of it than the host's name.
+The URL itself is in `KvKeys.heartbeat_url`, which only servers can read. This record never contains
+more of the URL than its host name.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_duration
 
-INTERVAL_S = 120.0  # between two checks, each of which ends with a call if all is well
+INTERVAL_S = 120.0  # between two checks; each calls the URL if it finds no problem
 OVERDUE_S = 3 * INTERVAL_S
 
 
@@ -19,8 +19,8 @@ class HeartbeatRecord:
     """The last check. Times are in s since 1970, and 0 for never."""
 
     checked_at: json_records.Seconds = 0.0
-    server: str = ""  # that has made it
-    problem: str = ""  # why it has ended without a call; "" if there was one
+    server: str = ""  # the server that ran the check
+    problem: str = ""  # why the URL was not called; "" if it was
     called_at: json_records.Seconds = 0.0  # the last call that has succeeded
 
     @classmethod
@@ -28,7 +28,7 @@ class HeartbeatRecord:
         return json_records.parse(cls, text) or cls()
 
     def message(self, now: float) -> str:
-        """Return when the address was last called, and why not since."""
+        """Return when the URL was last called, and why it has not been called since."""
         is_overdue = self.checked_at and now - self.checked_at > OVERDUE_S
         problem = "no server is ready to call it" if is_overdue else self.problem
         if not self.called_at:

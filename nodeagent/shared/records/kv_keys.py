@@ -1,4 +1,4 @@
-"""The keys that the cluster uses in Consul's KV store."""
+"""The keys that the cluster uses in Consul's KV store, and helpers to read and write them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nodeagent.spec.spec import NodeSpec
 
 @frozen_dataclass
 class KvKeys:
-    """The cluster's keys in Consul's KV store. The ACL policies say who may use which."""
+    """The cluster's keys in Consul's KV store. The ACL policies control access to them."""
 
     prefix: str
 
@@ -59,7 +59,7 @@ class KvKeys:
 
     @property
     def drained_nodes(self) -> str:
-        """The nodes that were drained or paused by hand; workers cannot see that in the Swarm."""
+        """The nodes that were drained or paused manually; workers cannot see that in the Swarm."""
         return f"{self.prefix}worker/set-aside"
 
     @property
@@ -69,12 +69,12 @@ class KvKeys:
 
     @property
     def unschedulable_tasks(self) -> str:
-        """What servers of 0.2.0 write in place of `service_failures`."""
+        """The record that servers of release 0.2.0 write instead of `service_failures`."""
         return f"{self.prefix}worker/stranded"
 
     @property
     def service_failures(self) -> str:
-        """The failing services, and the tasks that servers ask about; workers cannot see those."""
+        """The failing services, and the servers' requests for task reports."""
         return f"{self.prefix}worker/service-failures"
 
     @property
@@ -135,7 +135,7 @@ class KvKeys:
 
     @property
     def volumes_requested(self) -> str:
-        """When the owner has last asked for a backup of all volumes."""
+        """When the owner last requested a backup of all volumes."""
         return f"{self.prefix}volumes/requested"
 
     @property
@@ -145,7 +145,7 @@ class KvKeys:
 
     @property
     def awaited_volumes(self) -> str:
-        """The volumes that no container is to mount empty."""
+        """The volumes that await a restore, so that no container may mount them empty."""
         return f"{self.prefix}worker/awaited-volumes"
 
     @property
@@ -155,7 +155,7 @@ class KvKeys:
 
     @property
     def storage_maintenance(self) -> str:
-        """The daily work on the repository that has the cluster's own backups."""
+        """The daily maintenance of the repository that holds the cluster backups."""
         return f"{self.prefix}volumes/maintenance"
 
     @property
@@ -180,7 +180,7 @@ class KvKeys:
 
     @property
     def awaited_services(self) -> str:
-        """The services that a command has yet to see up again: see laptop/maintenance.py."""
+        """The services that a command still has to wait for: see laptop/maintenance.py."""
         return f"{self.prefix}maintenance/services"
 
     @property
@@ -189,7 +189,7 @@ class KvKeys:
         return f"{self.prefix}maintenance/reboot"
 
     def repository(self, name: str) -> str:
-        """Which volumes a machine's restic repository has."""
+        """Which volumes a machine's restic repository contains."""
         return f"{self.prefix}volumes/repositories/{name}"
 
     def volume_restore(self, restore_id: str) -> str:
@@ -209,7 +209,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}local-volumes"
 
     def volume_grant(self, node: str) -> str:
-        """The password of this node's repository, and what else the servers give it."""
+        """The password of this node's repository, and the other values that servers grant it."""
         return f"{self.node_prefix(node)}volume-grant"
 
     def move_record(self, service_id: str) -> str:
@@ -233,11 +233,11 @@ class KvKeys:
         return f"{self.releases}{node}"
 
     def server_swarm_id(self, node: str) -> str:
-        """The Swarm node id of a server that is to be promoted to manager; it writes it itself."""
+        """The Swarm node id that a server writes in order to be promoted to manager."""
         return f"{self.prefix}swarm/engines/{node}"
 
     def node_prefix(self, node: str) -> str:
-        """The prefix of what this node and the servers may write, and no other node."""
+        """The prefix of the keys that only this node and the servers may write."""
         return f"{self.prefix}nodes/{node}/"
 
     def leaving(self, node: str) -> str:
@@ -249,7 +249,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}drain"
 
     def drain_status(self, node: str) -> str:
-        """The progress of that request, as the servers report it."""
+        """The progress of this node's drain request, as the servers report it."""
         return f"{self.node_prefix(node)}moved"
 
     def shared_storage(self, node: str) -> str:
@@ -277,7 +277,7 @@ class KvKeys:
         return f"{self.prefix}worker/diagnose/{node}/asked"
 
     def diagnosis(self, node: str) -> str:
-        """This node's answer to that."""
+        """This node's answer to `diagnosis_request`."""
         return f"{self.node_prefix(node)}diagnosis"
 
     def timeline(self, node: str) -> str:
@@ -327,19 +327,16 @@ def records_below(
             yield record
 
 
-# -- Reads all of the cluster's keys that this node may read, with one request.
-
-
 def readable_entries(spec: NodeSpec, host: Host) -> Entries:
-    """Return these keys. Until the next change, a round's cache then serves any one of them."""
+    """Return all keys that this node may read, with one request.
+
+    Until the next change, the round's cache then serves any one of them.
+    """
     keys = KvKeys(spec.key_prefix)
     return host.consul.get(*keys.readable(host.network.hostname(), is_server=spec.is_server))
 
 
-# -- Writes records that workers read, in a form that cannot hold a command, an error or an output.
-#
-# Root on any worker reads the keys below `worker/`, and no filter finds every password in a text.
-# So such a record has only numbers, booleans, `Literal`s and `Name`s.
+# -- Records that workers read
 
 #: The name or id of a node, service, task or volume; a port or a subnet; a digest; a reason code.
 Name = Annotated[str, "name"]
@@ -352,9 +349,12 @@ def is_name(text: str) -> bool:
 
 
 def to_json(record: object) -> Any:
-    """Return a record as `records.to_json` does, with "" for each `Name` that is none.
+    """Return a record as `json_records.to_json` does, with "" for each invalid `Name`.
 
-    Raises TypeError if its type has a field for free text, such as a plain `str`.
+    Root on any worker can read the keys below `worker/`, and no filter finds every password in a
+    text. So a record there may contain only numbers, booleans, `Literal`s and `Name`s, which cannot
+    hold a command, an error or a program's output. Raises TypeError if its type has a field for
+    free text, such as a plain `str`.
     """
     return json_records.to_json(_names_only(type(record), record))
 

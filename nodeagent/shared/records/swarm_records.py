@@ -1,4 +1,4 @@
-"""The records of the cluster's Swarm, of what each node publishes, and of an adoption."""
+"""The records of the cluster's native Swarm, of each node's traits, and of an adoption."""
 
 from __future__ import annotations
 
@@ -15,17 +15,7 @@ from nodeagent.machine.protocols import Files
 from nodeagent.spec import keys
 from nodeagent.spec.spec import Spec
 
-# -- The cluster's record of its one native Swarm, in Consul's KV.
-#
-# The record goes through three phases, each written by compare-and-set:
-#
-# - `intent`: a server announces that it will initialise the Swarm, under a session of its own.
-# - `initialised`: it has done so, and the record has the Swarm's id.
-# - `published`: the join tokens are there, written in the same transaction.
-#
-# So only one of the servers that try wins, and a kill between two phases leaves a record from which
-# any server can continue. After `published`, the id changes only when most servers are managers of
-# another Swarm (see `docs/decisions/0001-swarm-id-is-permanent-once-published.md`).
+# -- The Swarm
 
 Phase = Literal["intent", "initialised", "published"]
 
@@ -42,7 +32,18 @@ class _StoredRecord:
 
 @frozen_dataclass
 class SwarmRecord:
-    """The progress of the cluster's only `swarm init`, and which server runs it."""
+    """The progress of the cluster's only `swarm init`, and which server runs it.
+
+    The record goes through three phases, each written by compare-and-set:
+
+    - `intent`: a server announces that it will initialise the Swarm, under a session of its own.
+    - `initialised`: it has done so, and the record contains the Swarm's id.
+    - `published`: the join tokens have been written, in the same transaction.
+
+    So only one of the competing servers wins, and any server can continue after an interruption
+    between two phases. After `published`, the id changes only if most servers are managers of
+    another Swarm (see `docs/decisions/0001-swarm-id-is-permanent-once-published.md`).
+    """
 
     phase: Phase
     node: str  # the server that wrote this phase
@@ -94,12 +95,15 @@ class SwarmKeys:
         return self.join_lock, self.second_join_lock
 
 
-# -- What a node publishes from its spec for the servers, in Consul at `nodes/NODE/traits`.
+# -- Node traits
 
 
 @frozen_dataclass
 class Traits:
-    """The labels that a node requests, and whether it is one of a group of disposable workers."""
+    """The labels that a node requests, and whether it belongs to a group of disposable workers.
+
+    The node publishes these values from its spec for the servers, at `nodes/NODE/traits`.
+    """
 
     labels: Mapping[str, str]
     is_disposable: bool
@@ -110,7 +114,7 @@ class Traits:
 
     @classmethod
     def parse(cls, text: str) -> Traits | None:
-        """Read what `dump` returned; None for anything else, which root on a worker can write."""
+        """Parse the output of `dump`; None for any other text, which root on a worker can write."""
         traits = json_records.parse(cls, text)
         if traits is None or keys.labels_error_hint(traits.labels) is not None:
             return None
@@ -120,12 +124,12 @@ class Traits:
 DEFAULT_TRAITS = Traits(labels={}, is_disposable=False)
 
 
-# -- The record that a node keeps of its adoption (`nodeagent adopt`).
+# -- Adoption
 
 
 @frozen_dataclass
 class Adoption:
-    """The content of paths.ADOPTED."""
+    """The record that a node keeps of its adoption (`nodeagent adopt`), in paths.ADOPTED."""
 
     node_id: str  # in the Swarm
     address: str  # its cluster address at the time of the adoption

@@ -38,12 +38,12 @@ class UpdateHistoryEntry:
 
 @frozen_dataclass(kw_only=True)
 class UpdateJobState:
-    """What nodeagent-update.service knows of this machine. Nothing else writes the file."""
+    """The results of nodeagent-update.service on this machine. Nothing else writes the file."""
 
     checked_at: Annotated[float, json_records.Key("looked")]  # for updates, in s since 1970
     due: tuple[str, ...]
     held: tuple[str, ...] = ()  # updates that are held back until the owner acts
-    stops_containers: bool  # installing the due updates does
+    stops_containers: bool  # whether installing the due updates stops containers
     # Why the last check for updates failed.
     check_error: Annotated[str, json_records.Key("trouble")]
     retry_after_s: float = 0.0  # the Retry-After of that failure
@@ -97,9 +97,9 @@ class UpdateReport:
     stops_containers: bool
     is_window_open: Annotated[bool, json_records.Key("is_open")]  # by the node's own clock
     request: str  # set by `nodeagent update --now` on the node, to a new text each time
-    # Of the slot, as of the node's last check.
+    # The slot's `check_serial` at the node's last check.
     check_serial: Annotated[int, json_records.Key("look")]
-    # The number of the last one that it ended.
+    # The number of the last slot that the node has finished.
     finished_slot: Annotated[int, json_records.Key("ended")]
     error: str  # why the update in that slot failed
 
@@ -122,12 +122,12 @@ class UpdateReport:
 
 @frozen_dataclass
 class UpdateSlot:
-    """Which node is being updated, and how far that has come. The phases are:
+    """Which node is being updated, and in which phase. The phases are:
 
     - "": the slot is free.
     - `drain`: the node's tasks are moved to other nodes.
     - `update`: the node updates itself, and reboots if necessary.
-    - `return`: the node gets its availability back, and the services their missing tasks.
+    - `return`: the node's availability is restored, and the services regain their missing tasks.
     - `failed`: no other node is updated until an operator requests updates again.
     """
 
@@ -135,15 +135,14 @@ class UpdateSlot:
     node: str = ""
     phase: str = ""  # not a Literal: an unknown phase of a newer release must not free the slot
     since: float = 0.0  # when the slot began, in s since 1970
-    availability: str = ""  # the node's in the Swarm, to be restored; "": it is not drained
-    missing_tasks: Annotated[int, json_records.Key("lacking")] = (
-        0  # in the Swarm, when the slot began
-    )
+    availability: str = ""  # the Swarm availability to restore; "": the node is not drained
+    # In the Swarm, when the slot began.
+    missing_tasks: Annotated[int, json_records.Key("lacking")] = 0
     problem: Annotated[str, json_records.Key("trouble")] = ""  # why no other node is updated
     requests: Mapping[str, str] = field(default_factory=dict)  # those accepted, by node
     # The nodes whose requests have yet to be fulfilled.
     requesting_nodes: Annotated[tuple[str, ...], json_records.Key("asking")] = ()
-    # Increased whenever all nodes are to check for updates.
+    # Incremented whenever all nodes should check for updates.
     check_serial: Annotated[int, json_records.Key("look")] = 0
     is_forced: bool = False  # the node is drained even if services have data there
     release: str = ""  # the newest nodeagent that a server offers to all, as `VERSION SHA256`

@@ -1,1 +1,1 @@
-"""What the verbs print, the same on a node and on the owner's computer: as text and as JSON."""
+"""The reports that commands print, as text and as JSON, on a node and on your computer."""

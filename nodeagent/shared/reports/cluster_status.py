@@ -1,13 +1,13 @@
-"""Collects the state of every node of the cluster, for `nodeagent status --cluster`.
+"""Collects and formats the state of every node of the cluster, for `nodeagent status --cluster`.
 
 Each agent registers the service `nodeagent` in Consul, and the output of that service's check is
-the node's status line (agent/status.py). Consul notes when that report is overdue, and gossip knows
-which nodes are members. So any node can report on all of them, without a token of its own and
-without contacting them. Only the tasks and the Swarm's leader come from the Engine. `format_table`
-formats the result.
+the node's status line (agent/status.py). Consul notices when that report is overdue, and gossip
+knows which nodes are members. So any node can report on all of them, without a token of its own and
+without contacting them. Only the nodes' availability, the tasks and the Swarm's leader come from
+the Engine.
 
-Root on a worker controls what Consul has about that worker, so all of it is reduced to printable
-text on one line.
+Root on a worker controls Consul's data about that worker, so every value is reduced to one line of
+printable text.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def read(probes: Probes) -> JsonObject:
 
 
 def _maintenance(probes: Probes) -> JsonObject | None:
-    """Return who has the maintenance lock; None if it is free, or this user cannot read it."""
+    """Return who holds the maintenance lock; None if it is free, or this user cannot read it."""
     try:
         cluster = json_text.parse(probes.read(str(paths.IDENTITY)) or "")["cluster"]
         token = json_text.parse(probes.read(str(paths.CONSUL_TOKENS)) or "{}").get("token", "")
@@ -139,7 +139,7 @@ def _maintenance(probes: Probes) -> JsonObject | None:
 
 
 def _heartbeat(probes: Probes) -> JsonObject | None:
-    """Return what this server last knew of it; None on a worker, or if there is no address."""
+    """Return this server's copy of the heartbeat's state; None on a worker, or without a URL."""
     try:
         text = probes.read(str(paths.HEARTBEAT))
     except (HostError, OSError):
@@ -258,7 +258,7 @@ def _summary(nodes: list[JsonObject], has_leader: bool) -> str:
 
 
 def _describe_differing_builds(nodes: list[JsonObject]) -> list[str]:
-    """Name the nodes on the newest version whose builds differ; `updates` does not align them."""
+    """List the nodes on the newest version whose builds differ; `updates` does not align them."""
     newest = [node for node in nodes if node["build"] and not node["is_old"]]
     counts = Counter(node["build"] for node in newest)
     if len(counts) < 2:
@@ -269,10 +269,10 @@ def _describe_differing_builds(nodes: list[JsonObject]) -> list[str]:
 
 
 def _alive_by_name(members: list[JsonObject], gossip: list[JsonObject]) -> dict[str, bool]:
-    """Return whether each node of the catalogue is alive, both there and in gossip.
+    """Return whether each node in the catalogue is alive, both there and in gossip.
 
-    The catalogue lags behind: without a leader it does not change, and after a restore it has the
-    nodes as they were at the backup, until the leader has compared it with gossip.
+    The catalogue lags behind: without a leader it does not change, and after a restore it shows the
+    nodes as they were in the backup, until the leader has compared it with gossip.
     """
     in_gossip = {member.name for member in parse_members(gossip) if member.alive}
     return {
@@ -358,7 +358,7 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
     if not report:
         return "starting", "the agent has not reported its status yet"
 
-    # The check's output is all that Consul has of a status. Agents of all releases begin it with
+    # The check's output is the only status that Consul stores. Agents of all releases begin it with
     # the state, so these words are a protocol and cannot be reworded.
     first_word = re.split(r"\W", report)[0]
     if first_word in ("ready", "paused", "blocked"):
@@ -367,7 +367,7 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
 
 
 def _ask_manager(probes: Probes, timeout_s: float) -> ManagerView:
-    """Return the view; it is empty on a worker, without a quorum, or without access to Docker."""
+    """Ask the local Engine. The view is empty on a worker, without a quorum, or without access."""
     try:
         # A connection to its socket would start an Engine that is stopped.
         probes.run("systemctl", "is-active", "--quiet", paths.ENGINE_UNIT)
@@ -390,16 +390,14 @@ def _list(probes: Probes, url: str, timeout_s: float) -> list[JsonObject]:
     return list(answer.body)
 
 
-# -- Formats the state of a cluster for a terminal: a row for each node, and the rest below them.
-#
-# The JSON may come from a node of an earlier release, which lacks some keys.
+# -- The table
 
 GAP = "  "  # between two columns
 UNKNOWN = "-"
 RECOVER_ADVICE = "the quorum is lost; unless the missing servers can be started again, run: {}"
 # What a worker has registered can be of any length.
 MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
-MIN_NAME_WIDTH = 12  # before names get shorter than this, columns are left out
+MIN_NAME_WIDTH = 12  # columns are left out before names are cut to less than this
 LEFT_OUT_FIRST = ("DOCKER", "AGENT", "ADDRESS", "TASKS")
 
 Columns = dict[str, list[str]]  # the cells by their heading, in the order in which they are shown
@@ -413,9 +411,10 @@ def format_table(
     services_command: str = "nodeagent services",
     recover_command: str = "nodeagent recover CLUSTER",
 ) -> str:
-    """Return the result of `cluster_status.read` for a terminal `columns` wide.
+    """Format the result of `read` for a terminal `columns` wide: a row per node, then a summary.
 
-    The other arguments are for a table that is shown on another machine than it was `read_on`.
+    The keyword arguments are for a table that is shown on another machine than it was `read_on`.
+    The JSON may come from a node of an earlier release, which lacks some keys.
     """
     nodes = cluster["nodes"]
     summary = wrap_paragraph(cluster["sentence"], columns) + _node_notes(nodes, columns)
@@ -499,7 +498,7 @@ def _shorten(text: str, width: int) -> str:
 
 
 def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:
-    """Say why nodes are not ready, and what the ready ones point out; each message only once."""
+    """Return why nodes are not ready, and the notices of ready nodes; each message only once."""
     names_by_message: dict[str, list[str]] = {}
     for node in nodes:
         message = notices_in(node["sentence"]) if node["state"] == "ready" else node["sentence"]

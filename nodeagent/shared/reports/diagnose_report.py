@@ -1,6 +1,7 @@
-"""Formats a verdict in one line, for a terminal or as JSON.
+"""Formats the verdict of `diagnose`: in one line, for a terminal, or as JSON.
 
-Golden files and docs/diagnose.schema.json fix the wording and the keys.
+For `nodeagent diagnose SERVICE`, `judge_service` first reduces a node's verdict to one service or
+stack. docs/diagnose.schema.json describes the JSON.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ OUTCOME_LABELS: Mapping[Outcome, str] = {
 ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "use.replaced", "swarm.backups")
 INDENT = " " * 6  # of the lines below a finding's heading
 MIN_REPEATED_LENGTH = 8  # characters; a shorter value may be in the cause by chance
-MAX_SHOWN = 3  # findings without --all, and skipped checks that are named
+MAX_SHOWN = 3  # findings that are shown, and skipped checks that are listed, without --all
 # The SGR code (console_codes(4)) of each outcome or status.
 COLOURS = {
     "ok": "32",
@@ -94,7 +95,7 @@ class Terminal:
         return lines or [""]
 
     def wrap_heading(self, text: str, state: str, indent: str) -> list[str]:
-        """Wrap text likewise, with its first word in the colour of an outcome or a status."""
+        """Wrap text like `wrap`, with its first word in the colour of an outcome or a status."""
         first_word = text.split()[0]
         colour = COLOURS.get(state, "")
         coloured_word = self.paint(first_word, colour)
@@ -131,7 +132,7 @@ def awaited(verdict: Verdict) -> str:
 
 
 def _is_in_headline(result: Result, verdict: Verdict) -> bool:
-    """Whether the verdict's headline names this finding, which then needs no heading of its own."""
+    """Whether the headline contains this finding, which then needs no heading of its own."""
     return result is verdict.root_cause and verdict.outcome != "converging"
 
 
@@ -148,8 +149,8 @@ def as_text(
 ) -> str:
     """Return the report for a terminal that is `columns` wide: verdict, findings, counts.
 
-    Without `is_all`, only the first failures and warnings are shown, and the others are counted. A
-    report on another machine has the `command` that shows it, and a `fix_location`.
+    Without `is_all`, only the first failures and warnings are shown, and the others are counted.
+    For a report about another machine, pass the `command` that shows it, and a `fix_location`.
     """
     terminal = Terminal(columns, paint, fix_columns)
     lines = terminal.wrap_heading(headline(verdict), verdict.outcome, "  ")
@@ -207,7 +208,8 @@ def finding_lines(
 ) -> list[str]:
     """Return the lines of a finding, with its evidence and its commands.
 
-    `nodes` are those that have it, and `fix_location` is a line that says where to run commands.
+    `nodes` are the affected nodes, and `fix_location` is a line that says where to run the
+    commands.
     """
     finding = result.finding or Finding(cause="")
     label = OUTCOME_LABELS["fail"] if result.status == "fail" else result.status.upper()
@@ -239,7 +241,7 @@ def _detail_lines(result: Result, terminal: Terminal, location: str) -> list[str
 
 
 def _repeats(evidence: str, cause: str) -> bool:
-    """Whether evidence of the form `SOURCE: VALUE` has only a value that the cause has already."""
+    """Whether evidence of the form `SOURCE: VALUE` only repeats a value in the cause."""
     value = evidence.partition(": ")[2] or evidence
     return len(value) >= MIN_REPEATED_LENGTH and value in cause
 
@@ -335,10 +337,7 @@ def _result_as_json(result: Result) -> JsonObject:
     }
 
 
-# -- Reduces a node's verdict to one service, or one stack, for `nodeagent diagnose SERVICE`.
-#
-# This part is pure, and needs only what a node prints as JSON. So it also works over SSH, and
-# with nodes of releases that do not take a service's name.
+# -- Verdict on one service
 
 TASKS_CHECK = "use.tasks"
 _OF_SPEC = "the names, addresses and variables in its spec"
@@ -370,18 +369,18 @@ class ServiceList:
 
 @frozen_dataclass
 class ServiceVerdict:
-    """What one node can say about the selected services."""
+    """One node's verdict on the selected services."""
 
     verdict: Verdict
     names: frozenset[str]  # of those services
-    summary: str  # the sentence for when nothing is wrong with them
+    summary: str  # the message if nothing is wrong with them
     is_from_manager: bool
     not_examined: str = ""  # what could not be looked at, to follow "not looked at:"
-    has_failed_update: bool = False  # of one of them, so waiting does not help
+    has_failed_update: bool = False  # of one of these services, so waiting does not help
 
     @property
     def scope(self) -> list[str]:
-        """The lines that say what an `OK` rests on; none for any other outcome."""
+        """The lines that say what an `OK` is based on; empty for any other outcome."""
         if self.outcome != "ok":
             return []
         looked_at = f"the servers' list of failures; on this node {_OF_CONTAINERS}"
@@ -428,7 +427,7 @@ class ServiceVerdict:
             if result.status == "explained":
                 lines += ["", *terminal.wrap(f"follows from that: {result.finding.cause}", "  ")]
             else:
-                # A manager's commands for a service say themselves where they are to be run.
+                # A manager's commands for a service already say where to run them.
                 is_located = self.is_from_manager and result.check.id == TASKS_CHECK
                 location = "" if is_located else fix_location
                 has_heading = not _is_in_headline(result, self.verdict)
@@ -441,7 +440,9 @@ class ServiceVerdict:
 def judge_service(verdict: Verdict, services: ServiceList, word: str) -> ServiceVerdict:
     """Return the verdict on the service or stack `word`.
 
-    Raises UsageError if this is a manager, and it knows no such service or stack.
+    This needs only a node's JSON report. So it also works over SSH, and with nodes of releases
+    whose `diagnose` takes no service name. Raises UsageError if the node is a manager, and knows no
+    such service or stack.
     """
     names = _select_names(verdict, services, word)
     results = select_results(verdict, names)
@@ -494,7 +495,7 @@ def select_results(verdict: Verdict, names: frozenset[str]) -> list[Result]:
     causes = [each for each in of_node if each.check.id in cause_ids and each.status != "info"]
     kept = [result for result in verdict.results if result in own or result in causes]
     shown_ids = {result.check.id for result in kept if result.finding is not None}
-    return [_without_excuse(result, shown_ids) for result in kept]
+    return [_with_own_severity(result, shown_ids) for result in kept]
 
 
 def _service(result: Result) -> str:
@@ -507,8 +508,8 @@ def _is_about(result: Result, names: frozenset[str]) -> bool:
     return is_not_judged or is_at_fault or _service(result) in names
 
 
-def _without_excuse(result: Result, shown_ids: set[str]) -> Result:
-    """Give a finding its severity back if it is muted, or its cause is not shown."""
+def _with_own_severity(result: Result, shown_ids: set[str]) -> Result:
+    """Restore a finding's severity if it is muted, or if its cause is not shown."""
     has_lost_cause = result.status == "explained" and result.reason not in shown_ids
     if result.finding is not None and (has_lost_cause or result.status == "muted"):
         return replace(result, status=result.finding.severity, reason="")
@@ -532,7 +533,7 @@ def _describe(service: ListedService, services: ServiceList) -> str:
 
 
 def _waits_for(results: Sequence[Result], selected: Sequence[ListedService]) -> str:
-    """Return what `--wait` has to wait for, even if nothing is to blame."""
+    """Return what `--wait` has to wait for, even if there is no fault."""
     for result in results:
         if result.status == "converging" and result.finding is not None:
             return f"this to end: {result.finding.cause}"

@@ -26,7 +26,7 @@ class NodeChanges(TypedDict):
     sibling: str
     since: float  # 0: there is nothing to compare with
     changes: list[ListedChange]
-    left_out: int  # the number of older changes, which only the node itself has
+    left_out: int  # the number of older changes, which only the node itself stores
 
 
 def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:

@@ -25,7 +25,7 @@ START = (
 )
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Step = Mapping[str, Any]  # one of its `steps`
-MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # those that a healthy node shows
+MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # shown on a healthy node
 STATE_SYMBOLS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",
@@ -56,9 +56,9 @@ def read_status(files: Files) -> dict[str, Any] | None:
 
 
 def _is_alive(files: Files, pid: int) -> bool:
-    """Whether the agent that wrote the status still runs.
+    """Whether the agent that wrote the status is still running.
 
-    The lock alone does not show that, because the next agent may hold it by now.
+    The lock alone does not show that, because another agent process may hold it by now.
     """
     has_process = files.exists(Path("/proc") / str(pid))
     try:
@@ -75,10 +75,11 @@ def describe_step(name: str, state: str, message: str) -> str:
 
 
 def notices_in(ready_message: str) -> str:
-    """Return what a ready node's message says beyond its place in the Swarm and in Consul.
+    """Return the notices in a ready node's message.
 
-    In all releases these are its first two parts: "ready: worker in Swarm 1x2y; 3 of 3 servers,
-    leader 10.0.0.1; its updates are postponed".
+    In all releases they follow its first two parts, which describe its place in the Swarm and in
+    Consul: "ready: worker in Swarm 1x2y; 3 of 3 servers, leader 10.0.0.1; its updates are
+    postponed".
     """
     return "; ".join(ready_message.split("; ")[2:])
 
@@ -125,7 +126,7 @@ def status_text(
 
 
 def _headline_and_notices(status: Status) -> tuple[str, str]:
-    """Return the node's message without what the rows of its steps say, and its notices.
+    """Return the node's message without the details that its steps' rows show, and its notices.
 
     "blocked at engine: …" becomes "blocked at engine", and "ready: …" becomes "ready".
     """
@@ -144,7 +145,7 @@ def _headline_and_notices(status: Status) -> tuple[str, str]:
 
 
 def _steps_that_matter(status: Status) -> dict[str, Step]:
-    """Return the steps that are not done or have a reason code, and if healthy the main ones."""
+    """Return the steps that are not done or have a reason code, and the main ones if healthy."""
     is_healthy = status["state"] in ("ready", "paused") and not status.get("step")
     shown = {}
     for name, step in status["steps"].items():

@@ -1,4 +1,4 @@
-"""Says who can reach the published ports of a cluster, and its own."""
+"""Messages that describe who can reach a cluster's published ports, and its own ports."""
 
 from __future__ import annotations
 

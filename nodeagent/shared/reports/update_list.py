@@ -1,4 +1,4 @@
-"""The list of the updates that are due, as `nodeagent update` prints it."""
+"""The list of due updates, as `nodeagent update` prints it."""
 
 from __future__ import annotations
 

@@ -1,13 +1,16 @@
 """The step `drain`: one server moves tasks off the nodes that are to be drained.
 
-A node requests that (`DrainRequest`), or has the update slot. `_plan_phase` decides what happens to
-the node, and `moves.py` what happens to a service. That module also spreads tasks at other times.
-All progress is kept in the node's labels and in Consul, so another server can continue.
+A node is drained if it has a `DrainRequest` or holds the update slot. A drain has three phases: the
+node is paused, so that it keeps its tasks but receives no new ones; tasks move; and only then is
+the node drained. Only the tasks of start-first services that run nowhere else are moved first. All
+others are left to the Swarm's own drain.
 
-`agent/steps/disruption.py` may object to a drain, and the last part publishes what it
-needs.
+This module decides what happens to the node, and `moves.py` what happens to each service. All
+progress is stored in the node's labels and in Consul, so another server can take over.
 
-A node that requested a drain at its shutdown cancels the request once it has booted again.
+On every node, the step also cancels a shutdown's drain request after the next boot, and publishes
+the records from which `agent/steps/disruption.py` decides whether a disruption would leave data
+behind.
 """
 
 from __future__ import annotations
@@ -148,7 +151,7 @@ def _describe_left_data(
 def _may_need_update(
     keys: KvKeys, cluster: MembersState, service: SwarmService, now: float
 ) -> bool:
-    """Whether a move of this release or of 0.2.0 may have left something to do."""
+    """Whether an earlier move, including one by release 0.2.0, may need a follow-up."""
     if keys.no_legacy_moves not in cluster.entries:
         return True
     if has_legacy_label(service.spec) or has_legacy_label(service.previous):
@@ -180,7 +183,7 @@ def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
 
 
 def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
-    """Say that this node is drained, if it stays so until somebody ends that."""
+    """Return a notice if this node stays drained until an operator ends the drain."""
     request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
     status = DrainStatus.parse(state.own_value(keys.drain_status(state.node)))
     if request is None or request.reason in SHUTDOWN_REASONS:
@@ -190,7 +193,7 @@ def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
 
 
 def _data_notice(warnings: Sequence[str]) -> str:
-    """A status line has room for one of them."""
+    """Return the first warning and a count of the others, to fit into a status line."""
     which = f"this and {len(warnings) - 1} more" if len(warnings) > 1 else "this"
     return f"{warnings[0]} (nodeagent diagnose explains {which})" if warnings else ""
 
@@ -223,7 +226,7 @@ def _plan_without_changes(
     cluster: MembersState,
     drains: Sequence[moves.Drain],
 ) -> Plan:
-    """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
+    """Report what the drains are waiting for. If none is waiting, tasks may be rebalanced."""
     keys = KvKeys(spec.key_prefix)
     statuses = [status for drain in drains if (status := _drain_status(drain, ()))]
     moving = [status.message for status in statuses if status.state == "moving"]
@@ -268,7 +271,7 @@ def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change
 
 
 def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, DrainRequest]:
-    """Return the drain requests that are in force, by the nodes' ids in the Swarm."""
+    """Return the active drain requests, by Swarm node id."""
     keys = KvKeys(spec.key_prefix)
     requests = {}
     slot = UpdateSlot.parse(cluster.entry(keys.update_slot).value)
@@ -289,7 +292,7 @@ def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Dr
 def _swarm_entry_for_request(
     cluster: MembersState, node: str, request: DrainRequest
 ) -> SwarmNode | None:
-    """Return the entry in the Swarm that a request is about; None for one of an earlier machine."""
+    """Return the Swarm node that a request refers to; None if it is for an earlier machine."""
     machine_ids = [each.node_id for each in cluster.members if each.alive and each.name == node]
     if machine_ids and request.machine_id not in ("", *machine_ids):
         return None
@@ -349,7 +352,7 @@ def _report_progress(
             continue
         is_shutdown = request.reason in SHUTDOWN_REASONS
         if is_shutdown and not is_disposable(spec, cluster, node) and cluster.is_gone(node):
-            # So the node gets tasks as soon as it is back, without having to cancel its request.
+            # The node then receives tasks as soon as it is back, without cancelling its request.
             yield DeleteKeys((keys.drain_request(node),), f"{node} has gone down")
             continue
         for drain in own_drains:
@@ -362,18 +365,17 @@ def _write_status(key: str, stored: Entry, status: DrainStatus, node: str) -> Ch
     return UpdateRecord(key, status.dump(), stored.index, f"report to {node}: {status.message}")
 
 
-# -- Drains a node in three phases: it is paused, tasks move, and only then is it drained.
-#
-# A paused node gets no new tasks, and keeps those that it has. Only the tasks of a start-first
-# service that runs nowhere else move first. All others are left to the Swarm's own drain.
+# -- Phases of a drain
 
 
 def _plan_phase(drains: Sequence[moves.Drain], updated: Sequence[Workload]) -> list[Change]:
-    """Return the changes of nodes that advance all drains.
+    """Return the changes to nodes that advance all drains.
 
-    `updated` are the services that are about to be updated: a node waits for those of its drain.
+    `updated` are the services that are about to be updated. A node waits for those that are updated
+    for its own drain.
     """
-    # A task that finds no node never will, unless a node is about to become usable again.
+    # A task that cannot be scheduled now never will be, unless a node is about to become usable
+    # again.
     is_swarm_stable = all(drain.request is not None for drain in drains)
     changes: list[Change] = []
     for drain in drains:
@@ -397,7 +399,7 @@ def _plan_node(
     if node.availability != cordon.availability:
         yield _accept_manual_availability(node, cordon)
         return
-    if drain.is_paused and drain.objection and not cordon.problem:  # it has lost a constraint
+    if drain.is_paused and drain.objection and not cordon.problem:  # a constraint was removed
         stopped = replace(cordon, problem=drain.objection.message)
         yield _write_cordon(node, stopped, f"record that {node.name} has to keep its tasks")
         return
@@ -424,7 +426,7 @@ def _end_pause(drain: moves.Drain, cordon: Cordon) -> Iterator[Change]:
 
 
 def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
-    """Pause a node for a request; one that is drained stays so."""
+    """Pause a node for a request. A node that is already drained stays drained."""
     cordon = Cordon(
         id=request.id,
         reason=request.reason,
@@ -436,7 +438,7 @@ def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
 
 
 def _accept_manual_availability(node: SwarmNode, cordon: Cordon) -> Change:
-    """Accept an availability that somebody has set by hand as the node's own."""
+    """Accept an availability that was set manually as the node's original availability."""
     problem = ""
     if node.availability != "drain":
         problem = f"somebody has set its availability to {node.availability}"
@@ -465,7 +467,7 @@ def _write_cordon(node: SwarmNode, cordon: Cordon, reason: str) -> Change:
 def _with_unmovable_services(
     drain: moves.Drain, cordon: Cordon, *, is_swarm_stable: bool
 ) -> Cordon:
-    """Return the cordon with the services added whose move is given up."""
+    """Return the cordon, with the services added that turn out to be unmovable."""
     unmovable = dict(cordon.unmovable)
     problem = cordon.problem
     for workload in drain.services_to_move:
@@ -479,9 +481,10 @@ def _with_unmovable_services(
 
 
 def _move_failure(drain: moves.Drain, workload: Workload) -> str:
-    """Return why a service's move has failed; "" as long as it may still succeed.
+    """Return why a service's move has failed; "" while it may still succeed.
 
-    A worker reads this, so it does not quote the Swarm's errors, which may have a password.
+    Workers can read this text, so it does not quote the Swarm's errors, which may contain a
+    password.
     """
     assert drain.request is not None
     if workload.refusal:
@@ -525,7 +528,7 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
 
 
 def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:
-    """Whether a task of the service still runs on the node, although it is to stop."""
+    """Whether a task of the service is still running on the node, although it should stop."""
     for task in workload.tasks:
         is_to_end = node.availability == "drain" or task.is_wanted_by_job or not task.is_wanted
         if task.node_id == node.id and task.state == "running" and is_to_end:
@@ -539,9 +542,7 @@ def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
-# -- Publishes what others need in order to know whose data a drain or a restart would leave behind.
-#
-# `agent/steps/disruption.py` reads these records.
+# -- Records of local data
 
 
 def _publish_shared_storage(

@@ -1,7 +1,7 @@
-"""Decides which services' tasks move now, and where to: for drains, and to rebalance.
+"""Decides which services' tasks move now, both for drains and for rebalancing.
 
-Each drain's moves are worked out by itself. `plan_service_updates` then selects from all of them,
-since a service can have only one update at a time.
+The moves of each `Drain` are computed separately. `plan_service_updates` then selects among all of
+them, because a service can have only one update at a time.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from nodeagent.shared.records.drain_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 
-# -- Decides for one drain which services move first and where to, and whether tasks may stay.
+# -- Moves of one drain
 
 # Stored in `Cordon.unmovable`, and compared by servers of all releases: it must not be reworded.
 NO_SUITABLE_NODE = "no other node suits it"
@@ -48,12 +48,12 @@ NO_SUITABLE_NODE = "no other node suits it"
 
 @frozen_dataclass
 class Drain:
-    """A node that is to be drained, or has been."""
+    """The drain of one node: which services move first, and whether its tasks may stay."""
 
     node: SwarmNode
     request: DrainRequest | None  # None: the drain has ended, so the cordon is to be removed
     swarm: Sequence[SwarmNode]
-    workloads: Sequence[Workload]  # all of the Swarm
+    workloads: Sequence[Workload]  # all services of the Swarm
     now: float  # in s since 1970
     has_attachments: bool  # a standalone container on it is on an overlay network
     local_data: Sequence[LocalData]  # of this node
@@ -71,7 +71,7 @@ class Drain:
 
     @property
     def objection(self) -> Objection | None:
-        """Why the node must not be drained now; None if it may, or is drained already."""
+        """Why the node must not be drained now; None if it may be, or is already drained."""
         if self.node.availability == "drain":
             return None
         view = ClusterView(local_data=self.local_data)
@@ -102,7 +102,7 @@ class Drain:
 
     @cached_property
     def target_nodes(self) -> list[SwarmNode]:
-        """The other nodes that can get new tasks."""
+        """The other nodes that can receive new tasks."""
         return [node for node in self.swarm if _is_usable(node) and node.id != self.node.id]
 
     @cached_property
@@ -133,9 +133,9 @@ class Drain:
 
     @property
     def final_availability(self) -> str:
-        """The availability that the node is to have when the moves are over.
+        """The availability that the node should have once the moves have finished.
 
-        For a reboot it is not drained if its tasks had better wait for it, or if it has network
+        For a reboot, the node is not drained if its tasks should wait for it, or if it has network
         attachments: the Swarm creates none on a drained node, and the Engine tries only once to
         start such a container at boot.
         """
@@ -154,7 +154,7 @@ class Drain:
         return workload.record is not None and self.cause in workload.record.causes
 
     def _is_moving(self, workload: Workload) -> bool:
-        """Whether an update for this drain is running, even if the owner has made another since."""
+        """Whether an update for this drain is in progress, even if the owner has updated since."""
         if self.cordon is None or not self.is_paused or not self.is_within_timeout:
             return False
         if not self.has_moved(workload) or workload.name in self.cordon.unmovable:
@@ -163,9 +163,9 @@ class Drain:
         return not (is_stuck or workload.is_converged)
 
     def _would_lose_a_replica(self, workload: Workload) -> bool:
-        """Whether an update by the owner has failed before the move has reached all replicas.
+        """Whether an update by the owner failed before the move had reached all replicas.
 
-        Docker's own drain would have started them all elsewhere before that update.
+        Docker's own drain would have started all of them elsewhere before that update.
         """
         if not self.has_moved(workload) or workload.valid_record or not workload.service.is_paused:
             return False
@@ -186,17 +186,17 @@ def _is_usable(node: SwarmNode) -> bool:
 
 
 def _keeps_its_tasks(node: SwarmNode) -> bool:
-    """Whether a node's tasks will stay: it is usable, or was paused by hand."""
+    """Whether a node's tasks will stay: it is usable, or was paused manually."""
     if node.availability == "pause":
         return CORDON_LABEL not in node.labels
     return _is_usable(node)
 
 
 def _is_start_first(workload: Workload) -> bool:
-    """Whether it has `order: start-first`, so that a replica may run twice for a while.
+    """Whether a service has `order: start-first`, so that a replica may run twice for a while.
 
-    A task that the Swarm would not restart is a job: it must not be repeated, and does not
-    count. Nor does a service whose two tasks could write to one volume.
+    False if the Swarm would not restart its tasks, because those are jobs and must not be repeated.
+    Also false if two of its tasks could write to the same volume.
     """
     service = workload.as_owner_wrote
     if service.template.restart_condition == "none" or workload.must_run_once:
@@ -204,7 +204,7 @@ def _is_start_first(workload: Workload) -> bool:
     return service.is_replicated and service.update_order == "start-first"
 
 
-# -- Selects the services to update now, for all drains together, and the records to delete.
+# -- Updates for all drains
 
 
 def plan_service_updates(
@@ -220,7 +220,7 @@ def plan_service_updates(
 
 
 def is_moving(workload: Workload, now: float) -> bool:
-    """Whether a recent update has tasks that may yet fail; the server checks often meanwhile."""
+    """Whether a recent update has tasks that may still fail, so that the server checks often."""
     record = workload.valid_record
     if record is None or workload.refusal or abs(now - record.since) > MOVE_TIMEOUT_S:
         return False
@@ -262,13 +262,13 @@ def _move_off_drained_nodes(
 
 
 def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> bool:
-    """Whether the recorded update is to continue.
+    """Whether the recorded update should continue.
 
-    On a node that is drained by force, a new task that is merely slow is not cancelled.
+    In a forced drain, a new task is not cancelled merely for being slow.
     """
     record = workload.record
     if record is None or PORTS in record.causes:
-        return True  # it is the owner's update, and ends as they have configured
+        return True  # the owner's update, which ends as the owner has configured
     if workload.has_move_failed:
         return False
     if BALANCE in record.causes:
@@ -281,13 +281,10 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     return False
 
 
-# -- Rebalances tasks over nodes that have joined, if the spec wants that.
-#
-# The tasks of one start-first service at a time are replaced, and the Swarm chooses where the new
-# ones run. A service whose last update has not helped is left alone until nodes come or go.
+# -- Rebalancing
 
-NODE_CHANGE_DELAY_S = 60  # after nodes have come or gone: more may be about to
-MIN_MOVE_INTERVAL_S = 10  # from the beginning of one move to that of the next, at least
+NODE_CHANGE_DELAY_S = 60  # after nodes have joined or left, because more may follow
+MIN_MOVE_INTERVAL_S = 10  # between the starts of two moves
 
 Unevenness = list[int]  # of one service's tasks, then of all: see `_unevenness`
 
@@ -297,21 +294,25 @@ class RebalanceRecord:
     """The progress of rebalancing, as the servers keep it in Consul."""
 
     nodes_digest: Annotated[str, json_records.Key("nodes")]  # identifies the set of usable nodes
-    # At the earliest, since 1970.
+    # The earliest time of the next move, in s since 1970.
     next_move_at: Annotated[json_records.Seconds, json_records.Key("at")]
-    tried: Mapping[str, Unevenness]  # that of each service before its last move, by service id
+    tried: Mapping[str, Unevenness]  # by service id: its unevenness before its last move
 
 
 @frozen_dataclass
 class Rebalancer:
-    """Plans the next move, in a Swarm in which no node is being drained or updated."""
+    """Rebalances tasks over nodes that have joined, while no node is being drained or updated.
+
+    The tasks of one start-first service at a time are replaced, and the Swarm chooses where the new
+    tasks run. A service whose last move did not help is skipped until nodes join or leave.
+    """
 
     keys: KvKeys
     entry: Entry  # holds the `RebalanceRecord`
     swarm: Sequence[SwarmNode]
     workloads: Sequence[Workload]
     local_data: Sequence[LocalData]
-    boot_id: str  # of this server: while it was off, all nodes may have been away, too
+    boot_id: str  # of this server: while it was off, all other nodes may have been down too
     now: float  # in s since 1970
 
     def plan(self) -> Plan:
@@ -370,9 +371,10 @@ class Rebalancer:
 
 
 def _is_uneven(workload: Workload, usable: Mapping[str, SwarmNode], load: Counter[str]) -> bool:
-    """Whether the service may move, and a task of it would be better off on another node.
+    """Whether the service may move, and one of its tasks would be better placed on another node.
 
-    The Swarm takes the node with the fewest tasks of the service, then with the fewest of all.
+    The Swarm chooses the node with the fewest tasks of the service, then with the fewest tasks
+    overall.
     """
     suitable = [id_ for id_, node in usable.items() if workload.may_run_on(node)]
     if not suitable or not _is_start_first(workload):
@@ -384,7 +386,7 @@ def _is_uneven(workload: Workload, usable: Mapping[str, SwarmNode], load: Counte
 
 
 def _unevenness(workload: Workload, load: Counter[str]) -> Unevenness:
-    """Return sums of squares, which are lowest when all nodes have equally many tasks."""
+    """Return sums of squares, which are lowest when all nodes have the same number of tasks."""
     return [
         sum(count**2 for count in counts.values()) for counts in (workload.running_by_node, load)
     ]

@@ -60,7 +60,7 @@ class DrainClient:
         return DrainRequest.parse(self._read_key(self._keys.drain_request(self.node)))
 
     def request_drain(self, reason: str, timeout_s: int, *, is_forced: bool) -> DrainRequest:
-        """Write a new request, in place of any earlier one, and return it."""
+        """Write a new request, which replaces any earlier one, and return it."""
         id_ = str(int(self.host.clock.now() * 1000))
         request = DrainRequest(id_, reason, self.machine_id(), timeout_s, is_forced)
         self.host.consul.transact(Op("set", self._keys.drain_request(self.node), request.dump()))
@@ -70,7 +70,7 @@ class DrainClient:
         self.host.consul.transact(Op("delete", self._keys.drain_request(self.node)))
 
     def cancel_if_stopped(self, request_id: str) -> None:
-        """Delete a request that the servers have refused; others would take it for a drain."""
+        """Delete a request that the servers have refused, or it would be mistaken for a drain."""
         status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
         if status is not None and (status.id, status.state) == (request_id, "stopped"):
             self.cancel_request()
@@ -78,7 +78,7 @@ class DrainClient:
     def wait_for_drain(self, request: DrainRequest, report_progress: ReportProgress) -> DrainStatus:
         """Wait for the drain, and return its last status.
 
-        That has the state `moving` after a timeout, and `silent` if no server has responded.
+        The state is `moving` after a timeout, and `silent` if no server has responded.
         """
         clock = self.host.clock
         last_response_s = clock.monotonic()
@@ -101,7 +101,7 @@ class DrainClient:
         return last
 
     def wait_until_undrained(self) -> bool:
-        """Return whether the servers have ended the drain in time, after it was cancelled."""
+        """Wait for the servers to end a cancelled drain; return False on a timeout."""
         clock = self.host.clock
         for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=UNDRAIN_TIMEOUT_S):
             if not self._read_key(self._keys.drain_status(self.node)):

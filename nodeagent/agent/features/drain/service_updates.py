@@ -1,6 +1,11 @@
-"""The updates by which a server moves a service's tasks, and its record of them (decision 0026).
+"""The service updates by which a server moves tasks, and its records of them (decision 0026).
 
-The last two parts are needed only for services that release 0.2.0 has moved.
+Tasks move as with `docker service update --force`: the Swarm replaces them in the configured order,
+and only the counter `ForceUpdate` changes in the service's spec. All other updates here follow from
+that one. Each update is recorded before it is made.
+
+Release 0.2.0 moved tasks differently, with a label and a constraint. This module also cleans up
+after such legacy moves.
 """
 
 from __future__ import annotations
@@ -28,8 +33,6 @@ from nodeagent.machine.swarm.services import (
 from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.shared.records.kv_keys import KvKeys
 
-# -- A service together with its tasks, and what follows from them for moving it.
-
 _MAX_ERROR_LENGTH = 160
 
 
@@ -40,7 +43,11 @@ PORTS = "ports"  # tasks that release 0.2.0 has moved lack the service's ports
 
 @frozen_dataclass
 class MoveRecord:
-    """The last update that a server has made to a service, or was about to make."""
+    """The last update that a server has made to a service, or was about to make.
+
+    Every update overwrites the Swarm's `PreviousSpec`, so the record keeps the owner's previous
+    spec for `docker service rollback`. It is valid until the owner next updates the service.
+    """
 
     causes: tuple[str, ...]  # BALANCE, PORTS, or the `Drain.cause` of each node
     since: json_records.Seconds  # since 1970
@@ -48,7 +55,7 @@ class MoveRecord:
     digest: str  # of the spec without `ForceUpdate`
     version: int  # of the service, just before the update
     counters: tuple[int, int]  # `ForceUpdate` in `Spec` and in `PreviousSpec`, just after it
-    previous: JsonObject | None = field(repr=False)  # the owner's; it may have passwords in it
+    previous: JsonObject | None = field(repr=False)  # the owner's; may contain passwords
 
     def dump(self) -> str:
         return json_records.dump(self)
@@ -61,7 +68,7 @@ class MoveRecord:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether the last update gave the service the spec that it had."""
+        """Whether the last update wrote the same spec again."""
         return self.counters[0] == self.counters[1]
 
     def is_valid_for(self, service: SwarmService) -> bool:
@@ -71,7 +78,7 @@ class MoveRecord:
         return self._force_update_counters(service) in (self.counters, self.counters[::-1])
 
     def is_rolled_back_by_owner(self, service: SwarmService) -> bool:
-        """Whether `docker service rollback` has exchanged the two specs that the update left."""
+        """Whether `docker service rollback` has swapped the two specs that the update left."""
         is_exchanged = self._force_update_counters(service) == self.counters[::-1]
         return is_exchanged and service.is_rolled_back and service.version != self.version
 
@@ -96,7 +103,7 @@ class MoveRecord:
 
 @frozen_dataclass
 class Workload:
-    """A service with its tasks."""
+    """A service with its tasks, and the servers' records about moving it."""
 
     service: SwarmService
     tasks: tuple[SwarmTask, ...]
@@ -123,12 +130,12 @@ class Workload:
 
     @property
     def as_owner_wrote(self) -> SwarmService:
-        """The service's spec, without what release 0.2.0 has changed in it for a move."""
+        """The service's spec, without the changes that release 0.2.0 made for a move."""
         return SwarmService.with_spec(_owners_spec(self.service.spec))
 
     @property
     def wanted_tasks(self) -> list[SwarmTask]:
-        """Without those of a job, which are never moved."""
+        """The tasks that should be running, except those of a job, which are never moved."""
         return [task for task in self.tasks if task.is_wanted and not task.is_wanted_by_job]
 
     @property
@@ -137,7 +144,7 @@ class Workload:
 
     @property
     def running_by_node(self) -> Counter[str]:
-        """How many of its tasks run, by the node's id."""
+        """The number of running tasks, by node id."""
         return Counter(task.node_id for task in self.running_tasks)
 
     @property
@@ -151,7 +158,7 @@ class Workload:
 
     @property
     def is_being_deployed(self) -> bool:
-        """Whether it has tasks of two versions, or of another one than its spec."""
+        """Whether any of its tasks has a different version than the service's spec."""
         version = _task_version(self.as_owner_wrote.template)
         return any(_task_version(task.template) != version for task in self.wanted_tasks)
 
@@ -162,10 +169,10 @@ class Workload:
 
     @property
     def may_be_updated(self) -> bool:
-        """Whether an update would do no more than replace tasks that run.
+        """Whether an update would only replace running tasks.
 
-        Otherwise it would resume a paused deployment, or end the monitoring of one. And the Swarm
-        never again schedules a task that had no node when its service was updated (swarmkit
+        Otherwise it would resume a paused deployment, or end the monitoring of a deployment. Also,
+        the Swarm never schedules a task that had no node when its service was updated (swarmkit
         scheduler.go, `noSuitableNode`).
         """
         if self.refusal or self.service.is_updating or has_legacy_label(self.service.spec):
@@ -193,7 +200,7 @@ class Workload:
         return is_paused or record.is_rolled_back_by_swarm(self.service)
 
     def may_run_on(self, node: SwarmNode) -> bool:
-        """Whether the node meets its constraints; the Swarm judges all else."""
+        """Whether the node meets the service's constraints. All else is left to the Swarm."""
         return meets_constraints(self.as_owner_wrote.template, node)
 
 
@@ -225,17 +232,13 @@ def _task_version(template: TaskTemplate) -> tuple[object, object]:
     return template.container, template.force_update
 
 
-# -- The updates that a server makes to a service (decision 0026).
-#
-# Tasks move as by `docker service update --force`: the Swarm replaces them in the configured order,
-# and nothing but the counter `ForceUpdate` changes in the spec. All other updates here follow from
-# that one. Each is recorded before it is made.
+# -- Updates
 
 
 def replace_tasks(
     keys: KvKeys, workload: Workload, causes: Iterable[str], now: float, reason: str
 ) -> list[Change]:
-    """Have the Swarm replace all tasks of a service."""
+    """Return the changes that make the Swarm replace all tasks of a service."""
     service = workload.service
     used = [service.template.force_update, service.previous_template.force_update]
     used += [task.template.force_update for task in workload.tasks]
@@ -254,14 +257,14 @@ def replace_tasks(
 
 
 def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list[Change]:
-    """Return the update that a service needs after its tasks were to be replaced, if any."""
+    """Return the update, if any, that a service needs after `replace_tasks`."""
     service, record = workload.service, workload.valid_record
     if record is None or workload.refusal:
         return []
     if record.is_rolled_back_by_owner(service):
         if record.previous is None:
             return []
-        spec = with_force_update(record.previous, record.counters[0])  # that of the running tasks
+        spec = with_force_update(record.previous, record.counters[0])  # the running tasks' counter
         return [
             _update_service(keys, workload, spec, f"roll {workload.name} back, as its owner asks")
         ]
@@ -289,12 +292,12 @@ def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list
 def _update_service(
     keys: KvKeys, workload: Workload, spec: JsonObject | None, reason: str
 ) -> Change:
-    """Give a service a spec, or with None roll it back."""
+    """Return the change that updates a service to `spec`, or rolls it back if `spec` is None."""
     return UpdateService(workload.service, spec, reason, keys.refused_update(workload.service.id))
 
 
 def _has_only_old_tasks_running(workload: Workload, record: MoveRecord) -> bool:
-    """Whether the recorded update is under way, and undoing it would end no task that runs."""
+    """Whether the recorded update is in progress, and undoing it would stop no running task."""
     if workload.service.template.force_update != record.force or record.is_repeated:
         return False
     running = {task.template.force_update for task in workload.running_tasks}
@@ -308,7 +311,8 @@ def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
         return ""
     if service.previous is None and record.previous and workload.is_converged:
         return f"let the owner of {workload.name} roll it back again"
-    # A new task has failed, and the one after it runs: a paused update keeps the old one, too.
+    # A new task has failed and its replacement is running, but the paused update also keeps the old
+    # task.
     is_resumed = record.is_repeated and record.version != service.version
     if service.update_state and workload.has_surplus_tasks and not is_resumed:
         return f"resume the update of {workload.name}"
@@ -322,28 +326,23 @@ def _write_record(keys: KvKeys, workload: Workload, record: MoveRecord) -> Chang
     )
 
 
-# -- What the servers record in Consul before they update a service (decision 0026).
-#
-# Every update overwrites the Swarm's `PreviousSpec`, so the record keeps the owner's for `docker
-# service rollback`. It is valid until the owner's next update of the service.
-
-
 def _spec_digest(spec: JsonObject) -> str:
     """Return a digest of a service's spec that ignores `ForceUpdate`."""
     text = json.dumps(with_force_update(spec, 0), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-# -- Cleans up services and tasks that release 0.2.0 has moved by the label below.
-#
-# A move that it began is ended, and `docker service rollback` still restores the version in its
-# label. A task that it moved keeps the constraint `node.id != X` for as long as it runs, and the
-# Swarm does not replace such a task when only the service's ports change (swarmkit
-# orchestrator/task.go, `IsTaskDirty`). So that is done here.
+# -- Cleaning up legacy moves
 
 
 def plan_legacy_cleanup(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
-    """Return the update that a service needs because of such a move, if any."""
+    """Return the update, if any, that a service needs because release 0.2.0 moved it.
+
+    An unfinished move is ended, and `docker service rollback` still restores the version in its
+    label. A moved task keeps the constraint `node.id != X` for as long as it runs, and the Swarm
+    does not replace such a task when only the service's ports change (swarmkit
+    orchestrator/task.go, `IsTaskDirty`). So the task is replaced here.
+    """
     if workload.refusal:
         return []
     if has_legacy_label(workload.service.spec):
@@ -357,7 +356,7 @@ def plan_legacy_cleanup(keys: KvKeys, workload: Workload, now: float) -> list[Ch
 
 
 def is_moving_off(workload: Workload, node_id: str) -> bool:
-    """Whether the service has a constraint against the node, and is about to lose it."""
+    """Whether a legacy constraint excludes the node, and is about to be removed."""
     label = _read_legacy_label(workload.service.spec)
     is_constrained = f"node.id != {node_id}" in label.get("constraints", ())
     return is_constrained and not (workload.is_being_deployed or workload.refusal)
@@ -374,7 +373,7 @@ def legacy_moved_tasks(workload: Workload) -> list[SwarmTask]:
 
 
 def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
-    """Return the update that restores the owner's spec; nothing while that would do harm."""
+    """Return the update that restores the owner's spec; nothing while it would cause harm."""
     service = workload.service
     spec = _owners_spec(service.spec)
     if service.is_rolled_back and service.previous == spec and workload.previous_spec:
@@ -386,7 +385,7 @@ def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     for task in workload.wanted_tasks:
         if task.slot not in running_slots and not task.node_id:  # see `Workload.may_be_updated`
             return []
-        # Of two tasks that suit the spec, the Swarm may keep the one that does not run yet.
+        # If two tasks match the spec, the Swarm may keep the one that is not running yet.
         is_starting = task.slot in running_slots and bool(task.node_id) and not task.is_running
         if is_starting and _move_age_s(_read_legacy_label(service.spec), now) < MOVE_TIMEOUT_S:
             return []
@@ -430,12 +429,11 @@ def _port_key(port: Port) -> tuple[str, int, int]:
     return port.protocol, port.target, port.published
 
 
-# -- Reads the label `nodeagent.move`, which release 0.2.0 gave to a service whose tasks it moved.
-#
-# That release added a constraint `node.id != X`, changed `UpdateConfig`, and kept the owner's
-# values and previous spec in the label. Afterwards the label stays in the Swarm's `PreviousSpec`.
-# It is only read here, never written.
+# -- The legacy label
 
+# To move a service, release 0.2.0 added a constraint `node.id != X`, changed `UpdateConfig`, and
+# stored the owner's values and previous spec in this label. Afterwards the label remains in the
+# Swarm's `PreviousSpec`. Later releases only read it.
 MOVE_LABEL = "nodeagent.move"
 
 _NO_PLATFORM = [{"Architecture": "none", "OS": "none"}]  # kept new tasks from being scheduled
@@ -480,7 +478,7 @@ def _owners_spec(spec: JsonObject) -> JsonObject:
 
 
 def _previous_spec(service: SwarmService) -> JsonObject | None:
-    """Return the spec that the owner wrote before the present one; None if there is none."""
+    """Return the spec that the owner wrote before the current one; None if there is none."""
     if service.previous is None:
         return None
     previous = _owners_spec(service.previous)

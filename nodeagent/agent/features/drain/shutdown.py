@@ -39,15 +39,15 @@ NOTICE_POLL_S = 2.0  # between two queries; the shortest notice period is 30 s
 MIN_WAIT_S = 2.0  # to notify the servers, however near a provider's deadline is
 MAX_WAIT_S = 3600.0  # systemd ends the wait sooner
 
-# Succeeds if the node has tasks, or if the Engine's client is missing, fails or hangs. Without
-# tasks a reboot needs no drain, so it waits neither for Python nor for the metadata service.
+# Succeeds if the node has tasks, or if the Docker client is missing, fails or hangs. Without tasks
+# a reboot needs no drain, so it need not wait for Python or the metadata service.
 _MAY_HAVE_TASKS = (
     f"(timeout 2 docker --host unix://{paths.ENGINE_SOCKET} ps --quiet "
     "--filter label=com.docker.swarm.task.id || echo unknown) | grep -q ."
 )
-# The unit is also stopped with the agent, when the machine stays up. The script must have no dollar
-# sign: systemd doubles each one in the file of a transient unit, and reads that file at a
-# `daemon-reload`.
+# The unit is also stopped together with the agent, while the machine stays up. The script must not
+# contain a dollar sign: systemd doubles each one in the file of a transient unit, and reads that
+# file again at a `daemon-reload`.
 _EXEC_STOP_SCRIPT = (
     "systemctl is-system-running | grep -qx stopping || exit 0; "
     f"systemctl is-enabled --quiet {paths.AGENT_UNIT} || exit 0; "  # nothing would end the drain
@@ -78,10 +78,11 @@ class ShutdownDrain:
     """Keeps the shutdown unit active in a native Swarm, and polls for termination notices."""
 
     host: Host
-    # Returns what the provider has announced; None where no such provider answers.
+    # Returns the provider's current notice; None if no supported provider answers.
     ask_provider: Callable[[], TerminationNotice | None]
     _spec: NodeSpec | None = None
-    _notice_reason: str | None = None  # of the last notice; None: an earlier agent may have had one
+    # Of the last notice; None: a previous agent process may have seen one.
+    _notice_reason: str | None = None
     _has_created_unit: bool = False  # in this process; the unit outlives a restart of the agent
     _is_polling_wanted: threading.Event = field(default_factory=threading.Event)
 
@@ -100,7 +101,7 @@ class ShutdownDrain:
             log.debug("%s", error)
 
     def _ensure_unit(self) -> None:
-        """Create the unit if it is gone, or may have the script of another release."""
+        """Create the unit if it is missing, or may contain the script of another release."""
         if self.host.systemd.unit(SHUTDOWN_UNIT.unit).is_active:
             if self._has_created_unit:
                 return
@@ -119,7 +120,7 @@ class ShutdownDrain:
             stop.wait(interval_s)
 
     def poll_provider(self) -> bool:
-        """Have the node drained while there is a notice; return False if no provider answers."""
+        """Keep the node drained while there is a notice; return False if no provider answers."""
         notice = self.ask_provider()
         if notice is None or self._spec is None:
             return False
@@ -132,7 +133,8 @@ class ShutdownDrain:
         try:
             request = client.current_request()
             if notice.reason:
-                # At each poll: a machine for a warm pool gets its notice before it has joined.
+                # Check at each poll: a machine for a warm pool receives its notice before it has
+                # joined.
                 is_own = request is not None and request.machine_id == client.machine_id()
                 if request is None or not is_own or request.reason not in SHUTDOWN_REASONS:
                     request_shutdown_drain(client, TERMINATION_NOTICE, notice.deadline)
@@ -148,22 +150,23 @@ class ShutdownDrain:
 def request_shutdown_drain(
     client: DrainClient, reason: str, deadline: float = math.inf
 ) -> DrainRequest | None:
-    """Request a drain because this machine shuts down; return the request to wait for, if any.
+    """Request a drain because this machine is shutting down; return the request to wait for.
 
-    An earlier request stays in force: a node that its owner has drained is still drained after a
-    reboot. `deadline` is when the provider cuts the power, in s since 1970.
+    Returns None if there is nothing to wait for. An earlier request stays in effect, so a node that
+    its owner has drained is still drained after a reboot. `deadline` is when the provider cuts the
+    power, in s since 1970.
     """
     host = client.host
     if host.files.exists(paths.PAUSED) or not host.systemd.unit(paths.ENGINE_UNIT).is_active:
         return None
     has_tasks = host.engine.has_tasks()
-    is_leaving_for_good = client.spec.is_disposable and reason != REBOOT
-    if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
+    is_last_shutdown = client.spec.is_disposable and reason != REBOOT
+    if not (has_tasks or is_last_shutdown) or not client.is_drain_supported():
         return None
     request = client.current_request()
     has_own_request = request is not None and request.machine_id == client.machine_id()
     if not has_own_request or (
-        is_leaving_for_good and request and request.reason not in SHUTDOWN_REASONS
+        is_last_shutdown and request and request.reason not in SHUTDOWN_REASONS
     ):
         host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
         left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
@@ -173,7 +176,7 @@ def request_shutdown_drain(
 
 
 def drain_at_shutdown(say: ReportProgress, *, is_reboot: bool) -> None:
-    """Return when the tasks have moved, or the machine cannot wait any longer (`going-down`)."""
+    """Run `nodeagent going-down`: wait until the tasks have moved, or time has run out."""
     drainer = local_drain_client()
     # The agent may not know yet: Google's termination notice comes together with the shutdown.
     termination = TerminationNoticePoller().poll_at_shutdown(with_azure=drainer.spec.is_disposable)
@@ -188,7 +191,7 @@ def drain_at_shutdown(say: ReportProgress, *, is_reboot: bool) -> None:
 
 
 def _exit_after(seconds: float, say: ReportProgress) -> None:
-    """End this process by a timer, which also interrupts a call to Consul or the Engine."""
+    """Exit this process after a delay, even in the middle of a call to Consul or the Engine."""
 
     def exit_(*_: object) -> NoReturn:
         say("the provider's deadline is near: the Engine now stops the remaining containers")

@@ -1,1 +1,1 @@
-"""Notices failing services, and passes on what nodes know of them (docs/service-failures.md)."""
+"""Detects failing services, and collects the nodes' reports on them (docs/service-failures.md)."""

@@ -1,4 +1,4 @@
-"""On every node, answers the servers' requests about tasks that have failed here."""
+"""Answers the servers' requests on every node: for reports on failed tasks, and for a diagnosis."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK
 
 EXAMINATION_S = 8.0  # for all requests together
-# For this long after a health check has ended a task, the sockets of its successors are sampled.
-SAMPLING_S = 200.0  # two lives of a task with the Engine's default of three checks in 90 s
+# After a health check has stopped a task, the sockets of its successors are sampled for this long.
+SAMPLING_S = 200.0  # two task lifetimes, with the Engine's default of three checks in 90 s
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
 
 @dataclass
 class TaskReporter:
-    """Keeps this node's reports in Consul equal to what the servers ask for."""
+    """Keeps this node's task reports in Consul in line with the servers' requests."""
 
     host: Host
-    is_sampling: bool = False  # `answer` wants to be called again soon
+    is_sampling: bool = False  # `answer` should be called again soon
     _answered: frozenset[ReportRequest] = frozenset()
     _sampled_since: dict[tuple[str, int], float] = field(default_factory=dict)  # service, version
 
@@ -65,7 +65,7 @@ class TaskReporter:
     def _make_reports(
         self, requests: Sequence[ReportRequest], stored: Mapping[str, TaskReport]
     ) -> dict[str, TaskReport]:
-        """Return a report for each request. One stays if the task's container has gone since."""
+        """Return a report for each request. A report is kept after its container is removed."""
         from nodeagent.agent.features.service_failures.task_report import (
             NodeExaminer,
             make_task_report,
@@ -93,7 +93,7 @@ class TaskReporter:
             if report == TaskReport(task_id=request.task_id):
                 report = reports.get(request.signature, report)
             examined = examiner.complete(report, request, container or {})
-            if container is None:  # it named the bind mounts
+            if container is None:  # only the container lists the bind mounts
                 examined = replace(examined, sources=report.sources or examined.sources)
             if request.signature in stored:
                 examined = replace(examined, listeners=stored[request.signature].listeners)
@@ -103,9 +103,10 @@ class TaskReporter:
     def _sample_listeners(
         self, requests: Sequence[ReportRequest], reports: Mapping[str, TaskReport]
     ) -> dict[str, TaskReport]:
-        """Return the reports on failed health checks for which more sockets are known now.
+        """Return the updated reports of unhealthy tasks for which more sockets are now known.
 
-        The sample with the most sockets counts, since a program that starts or stops has fewer.
+        The sample with the most sockets is kept, because a program has fewer while it starts or
+        stops.
         """
         from nodeagent.agent.features.service_failures.task_report import NodeExaminer
 
@@ -128,11 +129,7 @@ class TaskReporter:
         return updated
 
 
-# -- Passes a node's own diagnosis to a server on which somebody asks about a service.
-#
-# The server writes a key for the node. The node's agent runs `diagnose`, and writes its findings
-# with the index of that key. Both keys stay, so that several questions at once cannot disturb each
-# other.
+# -- Diagnosis on request
 
 DIAGNOSE_S = 40
 LISTENERS_SOURCE = "try.task_listeners"  # among the facts of a bundle
@@ -142,14 +139,14 @@ _CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")
 
 @frozen_dataclass(kw_only=True)
 class NodeFinding(JsonResult):
-    """A part of an entry of `checks` in docs/diagnose.schema.json."""
+    """A subset of the keys of an entry of `checks` in docs/diagnose.schema.json."""
 
     service: str
     peer: str = ""
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether it says that a check of running tasks could not be made."""
+        """Whether it reports that a check of running tasks could not be run."""
         return self.status in ("unknown", "skipped") and self.id in _CHECKS_OF_RUNNING_TASKS
 
 
@@ -167,7 +164,7 @@ _NOT_EXAMINED = NodeFinding(
 
 @frozen_dataclass
 class NodeDiagnosis:
-    """A node's answer. Root on a worker can write it, so none of it may be trusted."""
+    """A node's answer to a diagnosis request. It is untrusted: root on a worker can write it."""
 
     request_index: int = 0
     is_done: bool = False  # if not, it only acknowledges the request
@@ -181,7 +178,12 @@ class NodeDiagnosis:
 
 
 def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
-    """Diagnose this node if a server has asked since the last time; raises HostError."""
+    """Diagnose this node if there is an unanswered request; raises HostError.
+
+    A server writes the request when someone runs `diagnose SERVICE` there. The answer contains the
+    index of the request's key. Neither key is deleted, so that concurrent requests cannot interfere
+    with each other.
+    """
     request_key, key = keys.diagnosis_request(node), keys.diagnosis(node)
     entries = host.consul.get(request_key, key)
     answer = NodeDiagnosis(entries.get(request_key, ABSENT).index)
@@ -203,7 +205,7 @@ def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
 
 
 def _diagnose() -> NodeDiagnosis:
-    """Run `diagnose` outside the agent's sandbox. For a bundle it waits for all facts."""
+    """Run `diagnose` outside the agent's sandbox. With `--bundle` it waits for all facts."""
     script = f"{paths.LAUNCHER} diagnose --bundle - --with-logs 2>/dev/null || true"
     command = subprocesses.systemd_run_command(
         *("/bin/sh", "-c", script),
@@ -219,7 +221,7 @@ def _diagnose() -> NodeDiagnosis:
         listeners = json_text.nested_object(bundle, "facts", "sources", LISTENERS_SOURCE)
     except (ValueError, KeyError, TypeError) as error:
         raise HostError("diagnose", "this node", "its report is cut off") from error
-    # The servers explain failed tasks themselves, so the lines of their logs stay here.
+    # The servers explain failed tasks themselves, so the tasks' log lines need not leave this node.
     kept = [each for each in findings if each.service and each.id != TASKS_CHECK]
     cause_ids = {each.reason for each in kept} - {TASKS_CHECK}
     causes = [each for each in findings if each.id in cause_ids and not each.service]

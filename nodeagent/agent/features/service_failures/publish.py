@@ -1,12 +1,13 @@
 """On a manager, keeps the record of failing services in Consul up to date.
 
-The agent only notices failures. Their reason codes rest on text from workers, so it gets them from
-a process without privileges: the verb `explain-failures`.
+The agent only detects failures. Their reason codes are derived from untrusted text from workers, so
+an unprivileged process computes them: the command `explain-failures`.
 
-Every write makes all agents read the record. So only news is written at once: a service begins or
-stops to fail, fails in a way that is not in `FailureRecord.published`, or a node has answered.
-Other changes, such as a count, wait the longer the older the failure is. All managers decide that
-from the record itself, so none repeats or reverts another's write.
+Every write makes all agents read the record. So only significant changes ("news") are written
+immediately: a service starts or stops failing, it fails in a way that is not yet in
+`FailureRecord.published`, or a node has answered. Other changes, such as a count, are delayed, and
+the delay grows with the age of the failure. All managers decide this from the record itself, so
+none repeats or reverts another's write.
 """
 
 from __future__ import annotations
@@ -61,16 +62,17 @@ BACKOFF_FACTOR = 0.25
 MIN_INTERVAL_S = 2.0
 MAX_INTERVAL_S = 60.0
 MAX_INTERVAL_AFTER_EVENT_S = 8.0
-MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
-EXPLAIN_INTERVAL_S = 10.0  # on average at least this long between two processes,
-EXPLAIN_BURST = 10  # after this many in quick succession
+# No event announces that a task has run long enough to have recovered.
+MAX_INTERVAL_IF_RUNNING_S = 4.0
+EXPLAIN_INTERVAL_S = 10.0  # the minimum average interval between two `explain-failures`
+EXPLAIN_BURST = 10  # how many may run in quick succession before that limit applies
 MIN_REWRITE_S = 5.0  # between two writes without news
-REFRESH_S = 240.0  # after which a record with failures is written again, well before it expires
+REFRESH_S = 240.0  # a record with failures is rewritten this often, well before it expires
 
 
 @dataclass
 class FailurePublisher:
-    """Times are by the monotonic clock, because the managers' clocks may differ."""
+    """Publishes the record. Times are monotonic, because the managers' clocks may differ."""
 
     host: Host
     _inputs: object = None  # the suspects' versions and counts, and the reports, at the last read
@@ -121,7 +123,8 @@ class FailurePublisher:
         if record is not None and self._needs_write(before, record):
             text = replace(record, written_at=self.host.clock.now()).dump()
             writes.append(Op("cas", keys.service_failures, text, index=entry.index))
-        # Workers of 0.2.0 would believe it for ever. A server of 0.2.0 writes it again.
+        # Delete the legacy record, which workers of 0.2.0 would trust forever. A server of 0.2.0
+        # writes it again.
         legacy_text = entries.get(keys.unschedulable_tasks, ABSENT).value
         is_due = writes or not suspects or self._inputs is None
         if any(parse_legacy_record(legacy_text)) and is_due:
@@ -156,7 +159,7 @@ class FailurePublisher:
             self._published, self._news_at = record.published, now
 
     def _is_at_rest(self, suspects: Sequence[SwarmService], record: FailureRecord) -> bool:
-        """Whether the suspects have long been healthy. A global service is always a suspect."""
+        """Whether the suspects have been healthy for long. A global service is always a suspect."""
         is_quiet = self._read_at - self._news_at > MAX_INTERVAL_S
         return is_quiet and not record.failures and all(map(is_settled, suspects))
 
@@ -196,7 +199,7 @@ class FailurePublisher:
         before: FailureRecord,
         reports: Mapping[str, TaskReport],
     ) -> FailureRecord | None:
-        """Return the record as it should be now; None if there is no need to find that out yet."""
+        """Return the record as it should be now; None if it is too early to compute it again."""
         unhealthy: list[SwarmService] = []
         if suspects:
             query, now = self.host.engine.query, self.host.clock.now()
@@ -220,10 +223,10 @@ class FailurePublisher:
         return replace(record, published=_digests(record, before, unhealthy, reports))
 
     def _is_time_to_explain(self, symptoms: set[Hashable], record: FailureRecord) -> bool:
-        """Return whether to explain now, and if so, set the next time.
+        """Return whether to run `explain-failures` now, and if so, schedule the next run.
 
-        That takes a process. It is worth one for a new symptom, and then at growing intervals,
-        because a task that waits becomes a fault as time passes. All causes share one rate limit.
+        Each run starts a process. It runs for a new symptom, and then at growing intervals, because
+        a waiting task becomes a fault as time passes. All triggers share one rate limit.
         """
         now = self.host.clock.monotonic()
         known = self._symptoms | {request.signature for request in record.requests}
@@ -280,24 +283,24 @@ def _digests(
 
 
 def _quotes_errors(record: FailureRecord) -> bool:
-    """Whether a server of an earlier release has written failures, which have to be replaced."""
+    """Whether an earlier release wrote the failures with error texts, which must be replaced."""
     return bool(record.failures) and not record.has_only_names
 
 
 def _progress(service: SwarmService) -> tuple[object, ...]:
-    """Return what changes when a service is updated, or one of its tasks starts or ends."""
+    """Return the values that change when a service is updated, or a task starts or ends."""
     counts = service.running_tasks, service.desired_tasks, service.completed_tasks
     return service.id, service.version, counts
 
 
-# -- Notices from the states of tasks which services may be failing, and when that changes.
+# -- Symptoms
 
-USUAL_START_S = 20.0  # `diagnose` finds no fault with a younger task that has no error
-LOOP_LENGTH = 3  # further tasks that end in a row change no explanation
+USUAL_START_S = 20.0  # `diagnose` does not report a younger task that has no error
+LOOP_LENGTH = 3  # more consecutive failures do not change the explanation
 
 
 def looks_healthy(swarm: SwarmIndex, service: SwarmService) -> bool:
-    """Whether each replica runs or starts as usual, so that there is nothing to explain."""
+    """Whether each replica is running or starting normally, so there is nothing to explain."""
     slots = swarm.slots_of(service)
     if service.is_global and not slots:
         return not any(meets_constraints(service.template, node) for node in swarm.nodes)
@@ -316,16 +319,16 @@ def _runs_or_starts(swarm: SwarmIndex, task: SwarmTask) -> bool:
 
 
 def _list_symptoms(swarm: SwarmIndex, services: Sequence[SwarmService]) -> set[Hashable]:
-    """Return what the reason codes of these services depend on, other than the time.
+    """Return the values on which these services' reason codes depend, other than the time.
 
-    The values are only compared. A crash loop that goes on as before adds none, nor does a task
+    The values are only compared. An unchanged crash loop adds no value, and neither does a task
     that starts without an error.
     """
     symptoms: set[Hashable] = {frozenset(service.id for service in services)}
     for node in swarm.nodes:
         symptoms.add((node.id, node.state, node.availability, frozenset(node.labels.items())))
     for service in services:
-        troubles: set[Hashable] = set()  # one value, so that the end of a trouble is new, too
+        troubles: set[Hashable] = set()  # a single value, so that a recovery is also new
         for slot in swarm.slots_of(service):
             ended = unresolved_failures(service, slot, swarm.now)
             troubles.add(min(len(ended), LOOP_LENGTH) or slot[-1].error)
@@ -336,10 +339,7 @@ def _list_symptoms(swarm: SwarmIndex, services: Sequence[SwarmService]) -> set[H
     return symptoms
 
 
-# -- Chooses the failed tasks that nodes are asked about, and matches the answers with tasks.
-#
-# In a crash loop there is a new task every few seconds. So a request and its answer are about all
-# tasks with one signature: the same service, spec, node, exit code and error.
+# -- Requests for task reports
 
 _NODE_NAME = re.compile(r"[\w-]{1,63}", re.ASCII)  # it becomes part of a key
 
@@ -350,9 +350,11 @@ def _request_digest(*values: object) -> str:
 
 
 def failure_signature(task: SwarmTask) -> str:
-    """Return what tasks have in common that failed in the same way on the same node.
+    """Return a digest that is equal for tasks that failed in the same way on the same node.
 
-    Managers of all releases have to compute the same.
+    A crash loop creates a task every few seconds. So a request and its answer apply to all tasks
+    with one signature: the same service, spec, node, exit code and error. Managers of all releases
+    must compute the same value.
     """
     words = re.findall(r"\w+", task.error.replace(task.id, ""))
     error = [word for word in words if word.isalpha() and len(word) < 20]  # no ids, times, ports
@@ -360,7 +362,7 @@ def failure_signature(task: SwarmTask) -> str:
 
 
 def ended_tasks(state: SwarmSnapshot, service_id: str = "") -> list[SwarmTask]:
-    """Return the tasks that have ended by themselves, of one service or all, the newest first."""
+    """Return the tasks that exited on their own, of one service or of all, the newest first."""
     ended = [task for task in map(SwarmTask, state.tasks) if task.has_ended]
     if service_id:
         ended = [task for task in ended if task.service_id == service_id]
@@ -370,9 +372,9 @@ def ended_tasks(state: SwarmSnapshot, service_id: str = "") -> list[SwarmTask]:
 def _choose_requests(
     swarm: SwarmIndex, failing: Collection[str], earlier: Sequence[ReportRequest]
 ) -> tuple[ReportRequest, ...]:
-    """Return the requests about the services with these names; each service gets its turn.
+    """Return the requests for the `failing` services, taking one from each service in turn.
 
-    An earlier request stays until its service changes. Otherwise a task that fails on one node
+    An earlier request is kept until its service changes. Otherwise a task that fails on one node
     after another would change the record each time.
     """
     by_service = [
@@ -420,7 +422,7 @@ def _service_requests(
 
 
 def _taken_ports(service: SwarmService, task: SwarmTask) -> tuple[str, ...]:
-    """Return the service's ports that the task's error names."""
+    """Return the service's ports that appear in the task's error."""
     numbers = re.findall(r":(\d+)", task.error)
     named = [port for port in service.ports if port.published and str(port.published) in numbers]
     return tuple(f"{port.published}/{port.protocol}" for port in named[:MAX_EXAMINED])

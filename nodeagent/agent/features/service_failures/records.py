@@ -1,4 +1,9 @@
-"""What nodes exchange about failing services: the records in Consul, and their limits."""
+"""The records that nodes exchange about failing services, and their size limits.
+
+Consul holds the servers' list of failures (`FailureRecord`), and each node's reports on its tasks
+(`NodeReports`). Only a manager knows the services and tasks, and only the node that ran a task
+knows how its container ended. `SwarmSnapshot` combines both.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +20,7 @@ from nodeagent.machine.model import FileStatus, JsonObject
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import Name
 
-# -- The two records in Consul: the servers' list of failures, and each node's reports on tasks.
-
-EXPIRY_S = 600.0  # after which nobody believes a record
+EXPIRY_S = 600.0  # an older record is ignored
 
 MAX_NUMBER = 2**32 - 1  # in a report
 
@@ -31,10 +34,13 @@ MAX_REQUESTS_PER_SERVICE = 8
 MAX_REPORTS_BYTES = 131_072
 ENGINE_LOG_LINES = 1000  # that are searched for the errors of tasks
 MAX_FINDINGS = 100  # in a node's own diagnosis
-MAX_EXAMINED = 8  # things of each kind, for one task
+MAX_EXAMINED = 8  # ports, subnets, volumes or paths, each for one task
 
 MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
 MAX_QUOTE_LENGTH = 300
+
+
+# -- The servers' record
 
 
 @frozen_dataclass(kw_only=True)
@@ -47,7 +53,7 @@ class ReportRequest:
     signature: Name  # the same for all tasks that have failed in the same way: see publish.py
     task_id: Name
     container_id: Name  # "" if it had none
-    # What the node is to examine, besides the bind mounts of that container.
+    # What the node should examine, in addition to the container's bind mounts.
     ports: tuple[Name, ...] = ()  # such as `80/tcp`
     subnets: tuple[Name, ...] = ()
     volumes: tuple[Name, ...] = ()
@@ -55,7 +61,7 @@ class ReportRequest:
 
 @frozen_dataclass(kw_only=True)
 class FailureReason:
-    """The part of an `Explanation` that all nodes may know."""
+    """The part of an `Explanation` that all nodes may read."""
 
     kind: Name
     nodes: tuple[Name, ...] = ()
@@ -64,7 +70,7 @@ class FailureReason:
 
 @frozen_dataclass(kw_only=True)
 class ListedFailure:
-    """The part of a `ServiceFailure` that all nodes may know."""
+    """The part of a `ServiceFailure` that all nodes may read."""
 
     service: Name
     service_id: Name = ""
@@ -78,7 +84,7 @@ class ListedFailure:
 
 @frozen_dataclass(kw_only=True)
 class FailureRecord:
-    """What the servers have written. A damaged record counts as empty."""
+    """The servers' list of failing services, and their requests. If damaged, it counts as empty."""
 
     written_at: json_records.Seconds = 0.0  # since 1970
     failures: tuple[ListedFailure, ...] = ()
@@ -88,7 +94,7 @@ class FailureRecord:
     has_only_names: bool = False  # if not, it is from an earlier release, and quotes errors
 
     def dump(self) -> str:
-        """Return the record, with the two sentences without which earlier releases ignore it."""
+        """Return the record as JSON, with the two messages that earlier releases require."""
         data = kv_keys.to_json(replace(self, has_only_names=True))
         for failure in data["failures"]:
             reason = failure["explanation"]
@@ -109,15 +115,12 @@ class FailureRecord:
         return abs(now - self.written_at) > EXPIRY_S
 
 
-# -- What a manager and a node know about a failing service.
-#
-# Only a manager knows services and tasks, and only the node that ran a task knows how its container
-# ended. `SwarmSnapshot` has both.
+# -- Task reports
 
 
 @frozen_dataclass(kw_only=True)
 class PortHolder:
-    """What listens on a port of a node: a container, or else the programs of a unit."""
+    """What is listening on a node's port: a container, or else the programs of a unit."""
 
     port: int
     container: str = ""
@@ -128,7 +131,7 @@ class PortHolder:
 
 @frozen_dataclass(kw_only=True)
 class OverlappingNetwork:
-    """A network that a node's Engine has."""
+    """A network of a node's Engine that overlaps a subnet of the task."""
 
     id: str
     name: str
@@ -138,11 +141,11 @@ class OverlappingNetwork:
 
 @frozen_dataclass(kw_only=True)
 class LocalVolume:
-    """A volume of the driver `local`, as a node has it."""
+    """A volume of the driver `local`, as it exists on a node."""
 
     name: str
     options: str  # without passwords
-    has_device: bool  # its data are elsewhere, and stay when it is removed
+    has_device: bool  # its data is stored elsewhere, and survives the volume's removal
 
 
 @frozen_dataclass(kw_only=True)
@@ -156,9 +159,9 @@ class MountSource:
 
 @frozen_dataclass(kw_only=True)
 class TaskReport:
-    """What the node of a failed task knows about it, and the Swarm does not.
+    """Details of a failed task that only its node knows.
 
-    It is a record in Consul, which a worker writes: none of it may be trusted.
+    A worker writes this record to Consul, so all of it is untrusted.
     """
 
     task_id: str
@@ -169,16 +172,16 @@ class TaskReport:
     has_container: bool = False  # if not, the fields about it are empty
     program: str = ""  # that the container starts, without arguments
     is_bare_shell: bool = False  # the program is a shell with no arguments and no terminal
-    user: str = ""  # as the service or else the image names it
-    is_unhealthy: bool = False  # the health check has failed as often in a row as it may
-    has_passed_health_check: bool = False  # the very last one, even if it came too late
+    user: str = ""  # from the service, or else from the image
+    is_unhealthy: bool = False  # the health check has used up its retries
+    has_passed_health_check: bool = False  # the most recent check, even if it came too late
     health_start_period_s: int = 0  # of the service or else of the image
     health_timeout_s: int = 0  # likewise
     working_directory: str = ""  # likewise
-    health_address: str = ""  # on loopback, as the check's command names it: `localhost:80`
+    health_address: str = ""  # the loopback address in the check's command: `localhost:80`
     # The TCP sockets of a task whose check had failed, as `0.0.0.0:80`; None if none was seen.
     listeners: tuple[str, ...] | None = None
-    # What the node has of the things that the request names, with or without a container.
+    # The node's findings on what the request lists, with or without a container.
     port_holders: tuple[PortHolder, ...] = ()
     networks: tuple[OverlappingNetwork, ...] = ()
     volumes: tuple[LocalVolume, ...] = ()
@@ -187,20 +190,20 @@ class TaskReport:
 
 @frozen_dataclass
 class NodeReports:
-    """What a node has answered."""
+    """A node's answers to the servers' requests."""
 
     by_signature: Mapping[str, TaskReport] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, text: str) -> NodeReports:
-        """Read what root on a worker may have written. A damaged record counts as empty."""
+        """Parse untrusted text from a worker. A damaged record counts as empty."""
         parsed = json_records.parse(cls, text) if len(text) <= MAX_REPORTS_BYTES else None
         reports = parsed.by_signature if parsed else {}
         return cls({signature: bounded_report(each) for signature, each in reports.items()})
 
 
 def bounded_report(report: TaskReport) -> TaskReport:
-    """Return a report as it is stored: short, without secrets, and valid for any like task."""
+    """Return a report as it is stored: truncated, without secrets, and without the task's id."""
     bounded: TaskReport = _bounded(replace(report, task_id=""))
     return bounded
 
@@ -219,20 +222,21 @@ def _bounded(value: Any) -> Any:
 
 @frozen_dataclass(kw_only=True)
 class SwarmSnapshot:
-    """The Swarm as a manager sees it. It is in the Engine's JSON, to be passed to a process."""
+    """The Swarm as a manager sees it, in the Engine's JSON so that it can be sent to a process."""
 
     now: float  # in s since 1970
     services: Sequence[JsonObject]  # all, with their numbers of tasks
-    tasks: Sequence[JsonObject]  # all of the suspect services, and the running ones of all others
+    tasks: Sequence[JsonObject]  # all tasks of suspect services, and the running tasks of others
     nodes: Sequence[JsonObject]
     networks: Sequence[JsonObject] = ()  # those of the Swarm
     reports: Mapping[str, TaskReport] = field(default_factory=dict)  # by the task's id
-    log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)  # the last, likewise
+    # The last lines, by task id.
+    log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 @frozen_dataclass
 class ExplanationRequest:
-    """What the agent gives to the verb `explain-failures`, which answers with a `FailureRecord`."""
+    """The input of the command `explain-failures`, whose output is a `FailureRecord`."""
 
     services: Sequence[str]  # the names of those to explain
     state: SwarmSnapshot
@@ -248,10 +252,7 @@ def options_text(options: JsonObject) -> str:
     return safe_line(" ".join(pairs))
 
 
-# -- How many failing services, nodes and tasks are listed, asked about and examined.
-
-
-# -- Makes the errors of other programs fit for a message.
+# -- Quoting errors
 
 
 def printable(text: str) -> str:
@@ -267,7 +268,7 @@ def excerpt(text: str, max_length: int = MAX_QUOTE_LENGTH) -> str:
     return f"{shorten(text, max_length // 2)} {end}".strip()
 
 
-# -- Reads the record of failing services that servers of release 0.2.0 write.
+# -- The record of release 0.2.0
 
 
 def parse_legacy_record(text: str) -> tuple[list[tuple[str, str, str]], dict[str, str]]:

@@ -1,4 +1,4 @@
-"""Makes a node's report on one of its tasks, from the container and from the Engine's log."""
+"""Builds a node's report on a failed task, from its container, the Engine's log and the node."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def make_task_report(
 ) -> TaskReport:
     """Return what this node knows about a task.
 
-    `container` is as `docker inspect` gives it, or None if there is none. `engine_log` has lines of
-    dockerd's journal, the oldest first.
+    `container` is the output of `docker inspect`, or None if there is no container. `engine_log`
+    contains lines of dockerd's journal, the oldest first.
     """
     report = TaskReport(task_id=task_id, pull_error=_pull_error(task_id, engine_log))
     if not container:
@@ -101,7 +101,7 @@ def _with_health(report: TaskReport, health: JsonObject, settings: JsonObject) -
 
 
 def _loopback_address(command: str) -> str:
-    """Return the host and port that a command asks; the rest of it may be secret."""
+    """Return the loopback host and port in a command; the rest of the command may be secret."""
     match = _LOOPBACK_ADDRESS.search(command)
     port = match and (match["port"] or {"http": "80", "https": "443"}.get(match["scheme"]))
     return f"{match['host']}:{port}" if match and port else ""
@@ -139,7 +139,7 @@ def _field(parent: object, key: str, json_type: type) -> Any:
     return value if isinstance(value, json_type) else json_type()
 
 
-# -- Examines the ports, subnets, volumes and paths that a failed task needs on this node.
+# -- Examining the node
 
 Subject = TypeVar("Subject")
 Found = TypeVar("Found")
@@ -153,7 +153,10 @@ _DIFFERENT_IN_SANDBOX = ("/dev/", "/proc/", "/sys/")  # see nodeagent.service
 
 @frozen_dataclass
 class NodeExaminer:
-    """Leaves out whatever fails, or is not reached before the deadline."""
+    """Examines the ports, subnets, volumes and paths that a failed task needs on this node.
+
+    Anything that fails, or is not reached before the deadline, is left out.
+    """
 
     host: Host
     deadline: float  # by the monotonic clock
@@ -161,7 +164,7 @@ class NodeExaminer:
     def complete(
         self, report: TaskReport, request: ReportRequest, container: JsonObject
     ) -> TaskReport:
-        """Return the report with what this node has of all that the task needs."""
+        """Return the report, with this node's findings on what the task needs."""
         mounts = nested_object(container, "HostConfig").get("Mounts") or ()
         bind_sources = [mount.get("Source") for mount in mounts if mount.get("Type") == "bind"]
         return replace(
@@ -173,9 +176,9 @@ class NodeExaminer:
         )
 
     def listeners(self, service: str) -> tuple[str, ...] | None:
-        """Return the TCP sockets of a running task whose health check fails; None without one.
+        """Return the TCP sockets of a running task whose health check fails; None if there is none.
 
-        The sockets of the task that is reported on have ended with it, so its successor stands in.
+        The sockets of the failed task closed when it ended, so its successor is examined instead.
         """
         filters = json.dumps({"label": [f"{_SERVICE_LABEL}={service}"]})
         for each in self.host.engine.query(f"/containers/json?filters={quote(filters)}") or ():
@@ -222,7 +225,7 @@ class NodeExaminer:
                 yield PortHolder(port=port, unit=unit, programs=self._programs(cgroup))
 
     def _programs(self, cgroup: str) -> str:
-        """Which of them has the socket is hidden from a process without CAP_SYS_PTRACE."""
+        """Return a cgroup's programs. Finding the socket's owner would need CAP_SYS_PTRACE."""
         names = set()
         with contextlib.suppress(HostError):
             lists = [Path(f"{root}{cgroup}/cgroup.procs") for root in _CGROUP_ROOTS]
@@ -247,7 +250,7 @@ class NodeExaminer:
 
     def _volume(self, name: str) -> Iterator[LocalVolume]:
         volume = self._inspect_volume(name)
-        if volume.get("Driver") == "local":  # a plugin need not return the options that it got
+        if volume.get("Driver") == "local":  # a plugin need not return its options
             options = nested_object(volume, "Options")
             yield LocalVolume(
                 name=name, options=options_text(options), has_device=bool(options.get("device"))

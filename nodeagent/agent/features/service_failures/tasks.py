@@ -1,4 +1,7 @@
-"""Reads the Swarm's services and tasks on a manager, and tells which of them keep failing."""
+"""Reads the Swarm's services and tasks on a manager, and determines which keep failing.
+
+Both the agent and `diagnose` use this module.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 
-# -- Reads a `SwarmSnapshot` from a manager's Engine, for the agent and for `diagnose`.
+# -- Reading the Swarm
 
 #: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.
 Query = Callable[[str], Any]
@@ -35,9 +38,9 @@ def select_suspects(
 ) -> list[SwarmService]:
     """Return the services whose tasks have to be read.
 
-    `failing` names those that failed a moment ago: between two crashes, their count looks right.
-    A global service's counts hide a node whose task has ended. `trusts_global_counts` is for
-    `diagnose`, which learns of that from the agents, through `failing`.
+    `failing` are the services that failed recently: between two crashes, their count looks correct.
+    A global service's counts hide a node whose task has ended. `diagnose` sets
+    `trusts_global_counts`, because the agents report such a service to it through `failing`.
     """
     return [
         service
@@ -53,7 +56,7 @@ def is_settled(service: SwarmService) -> bool:
 
 
 def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> bool:
-    """Whether a service, as listed with its counts, can be judged only with all of its tasks."""
+    """Whether a service's counts are not enough to judge it, so that its tasks have to be read."""
     if service.is_updating or service.is_paused or service.was_rolled_back_by_swarm:
         return True
     if service.is_job:
@@ -66,10 +69,10 @@ def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> 
 def read_swarm_state(
     query: Query, services: Sequence[SwarmService], suspects: Sequence[SwarmService], now: float
 ) -> SwarmSnapshot:
-    """Return the state that explains the suspects, without reports and logs; raises HostError.
+    """Return a snapshot for explaining the suspects, without reports or logs; raises HostError.
 
-    The tasks of other services are by far the longest list. They are read only while a task waits
-    for a node or an address, which they may hold.
+    The tasks of other services are by far the longest list. They are read only while a task is
+    waiting for a node or an address, which they may be occupying.
     """
     suspect_ids = [service.id for service in suspects]
     tasks: list[JsonObject] = []
@@ -100,14 +103,14 @@ def _list(query: Query, path: str, filters: JsonObject | None = None) -> list[Js
     return objects
 
 
-# -- Looks up the tasks of a service or a node, and the service and node of a task.
+# -- Lookups
 
 _REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
 _REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
 
 
 class SwarmIndex:
-    """All services with their tasks, and the nodes by name."""
+    """Looks up the tasks of a service or a node in a snapshot, and a task's service and node."""
 
     def __init__(self, state: SwarmSnapshot) -> None:
         self.state = state
@@ -142,7 +145,7 @@ class SwarmIndex:
         return sorted(of_last_run, key=lambda task: task.created_at)
 
     def slots_of(self, service: SwarmService) -> list[list[SwarmTask]]:
-        """Return its tasks by replica, or by node if it is global; in each the oldest first."""
+        """Return a service's tasks, grouped by replica (by node if global), the oldest first."""
         slots: dict[object, list[SwarmTask]] = {}
         for task in self.tasks_of(service):
             slots.setdefault(task.node_id if service.is_global else task.slot, []).append(task)
@@ -153,24 +156,25 @@ class SwarmIndex:
         return self._tasks_by_node.get(node.id, ())
 
     def is_running(self, task: SwarmTask) -> bool:
-        """The last state of a task stays `running` when its node goes down."""
+        """Whether a task is running. Its state alone stays `running` when its node goes down."""
         return task.is_running and self.node_of(task).state != "down"
 
 
-# -- Tells from the states and times of a replica's tasks whether it is still failing.
+# -- Crash loops
 
-STABLE_S = 900.0  # a task that has lived so long was no part of a crash loop
-LOOP_MARGIN_S = 10.0  # a task has recovered after twice the life of its predecessors, plus this
-LONG_DELAY_S = 60.0  # a restart delay from which on a service runs periodically, or is down
+STABLE_S = 900.0  # a task that ran for this long was not part of a crash loop
+LOOP_MARGIN_S = 10.0  # a task has recovered after twice its predecessors' lifetime, plus this
+LONG_DELAY_S = 60.0  # with this restart delay or more, a service is periodic, or is down
 DEFAULT_DELAY_S = 5.0  # swarmkit api/defaults/service.go
 
 
 def unresolved_failures(
     service: SwarmService, slot: Sequence[SwarmTask], now: float
 ) -> list[SwarmTask]:
-    """Return the tasks of a replica that have just ended in a row, the newest first.
+    """Return a replica's most recent consecutive failures, the newest first.
 
-    `slot` has all its tasks, the oldest first. There are none if it has recovered, or is given up.
+    `slot` contains all of its tasks, the oldest first. The result is empty if the replica has
+    recovered, or the Swarm has given up on it.
     """
     ended = _recent_failures(service, slot)
     if not ended or not any(task.is_wanted for task in slot):
@@ -181,7 +185,7 @@ def unresolved_failures(
 
 
 def waits_for_next_period(service: SwarmService, task: SwarmTask) -> bool:
-    """Whether it waits out the pause between its runs, which is a fault only after a failure."""
+    """Whether a periodic task awaits its next run, which is a fault only after a failure."""
     is_delayed = task.state == task.desired_state == "ready"
     return is_delayed and _is_periodic(service)
 
@@ -192,9 +196,10 @@ def may_complete(service: SwarmService) -> bool:
 
 
 def _is_periodic(service: SwarmService) -> bool:
-    """Whether its owner has chosen a pause between its runs.
+    """Whether the service's restart delay is meant as a pause between runs.
 
-    A server, which has a published port or a health check, may have a short one for its failures.
+    A service with a published port or a health check may have a short delay only as a back-off
+    after failures.
     """
     template = service.template
     has_health_check = bool(template.health_check) and template.health_check.test != ["NONE"]
@@ -220,13 +225,13 @@ def _recent_failures(service: SwarmService, slot: Sequence[SwarmTask]) -> list[S
 def _has_recovered(
     service: SwarmService, task: SwarmTask, ended: Sequence[SwarmTask], now: float
 ) -> bool:
-    """Whether a task has got further than those before it, so that their ends say nothing of it."""
+    """Whether a task has got further than its predecessors, so their failures no longer matter."""
     age_s = now - task.created_at
     if task.state != "running":
         return age_s > STABLE_S + service.template.restart_delay_s
     if not any(each.has_run for each in ended[:2]):
         return True
-    # A task that was rejected says nothing of how long the program lives.
+    # A rejected task does not show how long the program runs.
     if sum(each.has_run for each in ended) == 1:
         return age_s > LOOP_MARGIN_S + service.template.restart_delay_s
     longest_s = min(

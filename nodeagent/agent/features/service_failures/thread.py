@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 INTERVAL_S = 60.0  # between two runs if there is no event
 SAMPLE_INTERVAL_S = 2.0  # while the sockets of a task that fails its health check are sampled
 RETRY_S = 5.0  # after a failure to publish or to answer
-RETRY_FOR_S = 120.0  # after the last success; a server that is no manager then waits for events
+RETRY_FOR_S = 120.0  # after the last success; a non-manager then waits for events
 MIN_PUBLISH_INTERVAL_S = 2.0  # there are many events when many tasks start
 
 
@@ -94,7 +94,7 @@ class FailuresThread:
         return min(max(due_at - self.host.clock.monotonic(), 0), INTERVAL_S)
 
     def _answer(self, keys: KvKeys) -> float:
-        """Answer the requests; return the seconds until the next look, since one may expire."""
+        """Answer the requests; return the seconds until the next check, because requests expire."""
         try:
             node = short_hostname(self.host.network.hostname())
             if self.host.consul.get(keys.diagnosis_request(node)):

@@ -1,4 +1,9 @@
-"""Decides which ports of a container become Consul services, and defines those services."""
+"""Decides which ports of a container become Consul services, and defines those services.
+
+Names, tags and checks can be set with the environment variables and labels that Registrator
+accepts, so files written for Registrator work unchanged:
+https://gliderlabs.github.io/registrator/latest/user/services/
+"""
 
 from __future__ import annotations
 
@@ -31,16 +36,16 @@ MAX_META = 60
 MAX_TAGS = 60
 MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
 
-DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
-# The interval of the TCP check on a port. That a container has stopped is noticed without it,
-# unless no agent runs here.
+DEFAULT_INTERVAL = "10s"  # for a check whose settings specify none
+# The interval of the TCP check on a port. A stopped container is noticed without this check, as
+# long as the agent is running.
 PORT_INTERVAL = "30s"
 PORT_TIMEOUT = "5s"
-# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
-# Consul, and a stopped agent says nothing about the container's health.
+# The TTL of the check that mirrors a HEALTHCHECK, which must never expire. Every change is sent to
+# Consul, and a stopped agent does not mean that the container is unhealthy.
 ENDLESS_TTL = "87600h"
-# A path has to begin with a slash, which ends the authority of a URL. What Go's net/url would
-# refuse later is invalid, too, because the check would fail for ever.
+# A path has to begin with a slash, which ends the authority of a URL. A path that Go's net/url
+# would reject is also invalid, because the check could never pass.
 PATH = re.compile(r"/(?:[!-$&-~]|%[0-9A-Fa-f]{2}){0,1023}")
 METHODS = ("GET", "HEAD", "OPTIONS")
 STATUSES = ("passing", "warning", "critical")
@@ -50,7 +55,7 @@ DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
 UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 MAX_DURATION_S = 366 * DAY_S
 
-#: The settings that a check is made from. Registrator's `check_script` and `check_cmd` are not.
+#: The settings that define a check. Registrator's `check_script` and `check_cmd` are not supported.
 CHECK_SETTINGS = (
     *("check_http", "check_http_method", "check_https", "check_https_method", "check_tcp"),
     *("check_grpc", "check_grpc_use_tls", "check_tls_skip_verify"),
@@ -68,7 +73,7 @@ class PublishedService:
     endpoint: str  # ip:port by which others reach it
     definition: JsonObject  # for Consul's API, without the checks that `registration` adds
     health: str  # passing | critical, by the container's HEALTHCHECK; "" if that does not count
-    is_probed: bool  # one of its checks is that its port is open
+    is_probed: bool  # it has a check that its port is open
     # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
     # own, whose result only Consul knows.
     is_healthy: bool
@@ -85,9 +90,9 @@ class PublishedService:
     def registration(self, serial: int, *, is_open: bool) -> JsonObject:
         """Return the body of the request that registers the service.
 
-        A check whose id Consul knows keeps its status (consul agent/agent.go,
-        `addServiceInternal`). So the checks whose status is set here get a new id, made from
-        `serial`.
+        Consul keeps the status of a check whose id it already knows (consul agent/agent.go,
+        `addServiceInternal`). So the checks whose status is set here are given a new id, derived
+        from `serial`.
         """
         checks = []
         if self.health:
@@ -109,15 +114,15 @@ class ContainerServices:
     warnings: tuple[str, ...]  # a message for each setting that is ignored
 
 
-@functools.lru_cache(maxsize=4096)  # an event of one container makes all of them be evaluated
+@functools.lru_cache(maxsize=4096)  # an event of one container causes all to be evaluated
 def derive_services(
     container: RunningContainer, node_address: str, token_digest: str = ""
 ) -> ContainerServices:
     """Return the services of a container.
 
-    The container's settings can exclude a port, and no port gets the name of one of the cluster's
-    own services. `token_digest` identifies this node's ACL token: when that changes, all services
-    are registered anew.
+    The container's settings can exclude a port, and the names of the cluster's own services are
+    reserved. `token_digest` identifies this node's ACL token: when the token changes, all services
+    are registered again.
     """
     services = []
     warnings = []
@@ -192,11 +197,7 @@ def _build_service(
     )
 
 
-# -- Reads the name, the tags and the metadata of a Consul service from a container's settings.
-#
-# Names, tags and checks can be set by the environment variables and labels that Registrator
-# accepts, so files written for it work unchanged:
-# https://gliderlabs.github.io/registrator/latest/user/services/
+# -- Names, tags and metadata
 
 
 def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
@@ -226,7 +227,7 @@ def parse_setting_key(key: str) -> tuple[str, str]:
 
 
 def is_known_setting(name: str) -> bool:
-    """Whether a setting has a meaning here, or had one for Registrator."""
+    """Whether a setting has a meaning for nodeagent or for Registrator."""
     return name in ("name", "tags", "id", "ignore") or name.startswith("check_")
 
 
@@ -264,10 +265,10 @@ def _is_valid_tag(tag: str) -> bool:
 
 
 def _service_meta(container: RunningContainer, port: int) -> dict[str, str]:
-    """Return the service's metadata: what the container is, and its other SERVICE_ labels.
+    """Return the service's metadata: the container's identity, and its other SERVICE_ labels.
 
-    Environment variables are left out. They may hold secrets, under names such as SERVICE_PASSWORD,
-    and everybody who reaches Consul can read the metadata.
+    Environment variables are left out. They may contain secrets, under names such as
+    SERVICE_PASSWORD, and anyone who can reach Consul can read the metadata.
     """
     meta = {
         "container": "" if container.is_ingress else container.name,
@@ -295,22 +296,23 @@ def _metadata_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[t
             yield name, value
 
 
-# -- Translates the health check in a container's settings into a check for Consul's API.
-#
-# Consul runs the check as root on this machine, and stores its output in the catalogue, which every
-# node can read. The settings come with images, so anybody may have written them. Therefore a check
-# connects only to the container's own port, and only with requests that change nothing.
-#
-# The response can still redirect Consul elsewhere, and older versions cannot be kept from following
-# (1.8 refuses `DisableRedirects`, known since 1.9.17). So only a response's status and its last
-# byte are stored, which is the least that Consul allows. nodeagent-consul.service has the other
-# measures that keep Consul from the metadata service.
+# -- Health checks
 
 
 def _check_from_settings(settings: Settings, endpoint: str) -> JsonObject:
-    """Return the check that the settings ask for; {} for none.
+    """Return the Consul check that the settings ask for; {} if they ask for none.
 
-    `endpoint` is the container's own ip:port. Raises ValueError, which names the invalid setting.
+    `endpoint` is the container's own ip:port. Raises ValueError with the name of an invalid
+    setting.
+
+    Consul runs the check as root on this machine, and stores its output in the catalogue, which
+    every node can read. The settings can come from any image, so they are untrusted. Therefore a
+    check connects only to the container's own port, and only with requests that change nothing.
+
+    The response can still redirect Consul elsewhere, and older versions always follow redirects
+    (1.8 rejects `DisableRedirects`, which exists since 1.9.17). So only the response's status and
+    last byte are stored, which is the least that Consul allows. nodeagent-consul.service contains
+    the other measures that keep Consul away from the metadata service.
     """
     check = _probe_definition(settings, endpoint)
     if check:
@@ -326,7 +328,7 @@ def _check_from_settings(settings: Settings, endpoint: str) -> JsonObject:
 
 
 def _probe_definition(settings: Settings, endpoint: str) -> JsonObject:
-    """Return the HTTP, TCP or gRPC request that Consul is to make; {} for none."""
+    """Return the definition of the HTTP, TCP or gRPC request; {} if there is none."""
     for scheme in ("http", "https"):
         path = settings.get(f"check_{scheme}")
         if not path:
@@ -337,7 +339,7 @@ def _probe_definition(settings: Settings, endpoint: str) -> JsonObject:
         if settings.get(f"check_{scheme}_method"):
             method = _one_of(METHODS, settings, f"check_{scheme}_method")
         check = {"HTTP": f"{scheme}://{endpoint}{path}", "Method": method, "OutputMaxSize": 1}
-        # A certificate names the service, but the check connects to an IP address.
+        # A certificate is issued for the service's name, but the check connects to an IP address.
         return {**check, "TLSSkipVerify": True} if scheme == "https" else check
     if settings.get("check_tcp"):
         return {"TCP": endpoint}

@@ -36,7 +36,7 @@ class ExternalDns:
     _last_error: str = ""
 
     def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
-        """Listen as the spec says. A failure is logged once, and retried after the next round."""
+        """Configure the relay from the spec. A failure is logged once, and retried each round."""
         address = identity.recorded_address(self.files) if spec.dns.clients else ""
         if self.relay is None:
             if not address:

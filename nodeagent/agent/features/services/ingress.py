@@ -37,7 +37,7 @@ MIN_NODES_INTERVAL_S = 2.0  # between two requests for the list of nodes, which 
 
 
 def dump(services: Iterable[RunningContainer]) -> str:
-    """Return the record of these services, with only what goes into their registrations."""
+    """Return the record of these services, with only the data that their registrations need."""
     items = []
     for service in services:
         variables = [pair for pair in service.variables if is_for_catalogue(*pair, is_label=False)]
@@ -128,14 +128,14 @@ class IngressPublisher:
         return min(max(self._nodes_due_at - self.host.clock.monotonic(), 0), INTERVAL_S)
 
     def _publish_what_is_due(self, spec: NodeSpec) -> None:
-        """Update the managers' two records; raises HostError."""
+        """Update the records of ingress services and drained nodes; raises HostError."""
         has_changed = self._swarm_event.is_set()
         if has_changed:
             self._swarm_event.clear()
         now = self.host.clock.monotonic()
         if not has_changed and now < self._nodes_due_at:
             return
-        # A call would start an Engine that somebody has stopped.
+        # A request would start an Engine that was stopped on purpose.
         if not spec.is_server or not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
             self._nodes_due_at = math.inf
             return

@@ -46,9 +46,9 @@ GRACE_S = 1.0  # for a container to open its port, before it is registered as cr
 
 @frozen_dataclass
 class _ConsulView:
-    """What was last read from Consul; `registered` is kept up to date afterwards."""
+    """The state last read from Consul; `registered` is kept up to date afterwards."""
 
-    address: str  # this node's in its cluster; "" if nothing is to be in Consul
+    address: str  # this node's cluster address; "" if no service is to be registered
     token_digest: str  # identifies this node's ACL token
     registered: dict[str, RegisteredContainer]  # by the services' ids
     ingress: tuple[RunningContainer, ...]  # what the Swarm publishes on every node
@@ -64,7 +64,7 @@ class Registrar:
     _spec: NodeSpec | None = None  # None: not known yet
     _running: tuple[RunningContainer, ...] | None = None  # None: not known yet
     _view: _ConsulView | None = None
-    _needs_resync: bool = False  # Consul may no longer have what `_view` says
+    _needs_resync: bool = False  # `_view` may be out of date
     _closed_since: dict[str, float] = field(default_factory=dict)  # by the service's id
     _refusals: dict[str, str] = field(default_factory=dict)  # the last one, by the service's id
     _warnings: set[str] = field(default_factory=set)  # already logged, about containers' settings
@@ -134,7 +134,7 @@ class Registrar:
     def _reconcile_services(
         self, services: Iterable[PublishedService], registered: dict[str, RegisteredContainer]
     ) -> float:
-        """Register the wanted services; returns and raises as `reconcile`."""
+        """Register the wanted services; returns and raises like `reconcile`."""
         pause_s = RESYNC_S
         refusal: HostError | None = None
         for service in services:
@@ -152,7 +152,7 @@ class Registrar:
         return pause_s
 
     def _consul_view(self, spec: NodeSpec) -> _ConsulView:
-        """Return what Consul has: from the cache, unless that has expired or needs a resync."""
+        """Return Consul's state from the cache, or read it again if the cache is out of date."""
         now = self.host.clock.monotonic()
         if self._view is None or self._needs_resync or now >= self._view.expires:
             self._needs_resync = False
@@ -177,8 +177,8 @@ class Registrar:
     ) -> float:
         """Register a service if its registration differs; return the seconds until its next check.
 
-        The port is probed here, because Consul would take up to half a minute to see that it is
-        open, also after its own restart.
+        The port is probed here, because Consul can take up to half a minute to notice that it is
+        open, including after Consul's own restart.
         """
         present = registered.get(service.id)
         is_same = present is not None and present.digest == service.digest

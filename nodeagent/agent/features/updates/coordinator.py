@@ -42,7 +42,7 @@ from nodeagent.shared.records.update_records import (
 )
 from nodeagent.spec.spec import NodeSpec
 
-WINDOW_DELAY_S = 90  # until all nodes have noticed the open window, so that workers go first
+WINDOW_DELAY_S = 90  # for all nodes to notice the open window, so that workers go first
 OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and two reboots
 
 
@@ -53,21 +53,21 @@ class RollingUpdateState:
     cluster: acting_server.MembersState
     now: float  # in s since 1970
     slot: UpdateSlot
-    lock: MaintenanceLock  # of which the slot is a part
+    lock: MaintenanceLock  # the slot is part of this lock
     reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
     tasks: int = 0  # left on the node that has the slot
     missing_tasks: int = 0  # of all the Swarm's services
     local_data: tuple[
         disruption.LocalData, ...
-    ] = ()  # only while a node has the slot, or could get it
+    ] = ()  # only while a node holds the slot, or is due for it
 
     @property
     def slot_node_entry(self) -> SwarmNode | None:
-        """The Swarm's entry of the node that has the slot; None in a classic Swarm."""
+        """The Swarm node that holds the slot; None in a classic Swarm."""
         return self.swarm_entry(self.slot.node)
 
     def swarm_entry(self, node: str) -> SwarmNode | None:
-        """Return the Swarm's entry with the id that a node has registered; None for none."""
+        """Return the Swarm node with the id that `node` has registered; None if there is none."""
         service = self.cluster.registered.get(node)
         if service is None:
             return None
@@ -76,7 +76,7 @@ class RollingUpdateState:
 
 
 def observe_rolling_update(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
-    """Return None on all nodes but the acting server."""
+    """Return the state of the rolling update; None on all nodes except the acting server."""
     if not spec.is_server:
         return None
     cluster = acting_server.observe_servers(host)
@@ -162,7 +162,7 @@ def _accept_requests(
 
 
 def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Give the slot to the next node, unless a node is away or has yet to check for updates."""
+    """Give the slot to the next node, unless a node is down or has yet to check for updates."""
     if _is_check_outstanding(state):
         return
     due_nodes = _due_nodes(spec, state)
@@ -178,7 +178,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
     entry = state.swarm_entry(node)
     slot = replace(
         state.slot,
-        # Nodes recognise a new slot by a higher number, also if Consul has lost the last one.
+        # Nodes recognise a new slot by its higher number, even if Consul has lost the last slot.
         number=max(state.slot.number + 1, int(state.now)),
         node=node,
         phase="drain",
@@ -194,7 +194,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
 
 
 def _is_check_outstanding(state: RollingUpdateState) -> bool:
-    """Whether a ready node has yet to check for updates since a server has requested that."""
+    """Whether a ready node has yet to run the check for updates that a server requested."""
     serials = [
         report.check_serial
         for node, report in state.reports.items()
@@ -222,9 +222,10 @@ def update_order(state: RollingUpdateState, node: str) -> tuple[bool, bool, str]
 
 
 def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> bool:
-    """Whether the node may be updated: the window is open, or somebody has requested it.
+    """Whether the node may be updated: the window is open, or an update was requested.
 
-    With one or two servers, any update loses the quorum, so they are updated only on request.
+    With one or two servers, any update of a server loses the quorum, so they are updated only on
+    request.
     """
     if _open_requests(state, node):
         return True
@@ -238,7 +239,7 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
 
 
 def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
-    """Return what has to happen before any node gets the slot; "" for nothing."""
+    """Return what has to happen before any node can get the slot; "" if nothing."""
     cluster = state.cluster
     away = []
     for node in acting_server.node_names(spec, cluster):
@@ -264,7 +265,7 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
     """Advance the current slot; yield nothing while it waits for the node or its tasks."""
     slot = state.slot
     report = state.reports.get(slot.node)
-    if report is None:  # the node has left, or its spec asks for no updates any more
+    if report is None:  # the node has left, or has turned updates off
         yield from _undo_legacy_drain(state)
         yield end_slot(spec, state)
     elif slot.phase == "drain":
@@ -282,7 +283,7 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
 def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
     slot = state.slot
-    if _objection_to_update(spec, state, slot.node):  # it has arisen since the slot began
+    if _objection_to_update(spec, state, slot.node):  # new since the slot began
         yield end_slot(spec, state)
         return
     entry = state.slot_node_entry
@@ -352,7 +353,7 @@ def _is_back(state: RollingUpdateState) -> bool:
 
 
 def _report_if_overdue(spec: NodeSpec, state: RollingUpdateState, problem: str) -> Iterator[Change]:
-    """Publish the problem in the slot's record, once, when the slot has lasted for too long."""
+    """Record the problem in the slot, once, if the slot has lasted too long."""
     slot = state.slot
     if slot.problem or state.now - slot.since < OVERDUE_S:
         return
@@ -398,7 +399,7 @@ def _is_forced(state: RollingUpdateState, node: str) -> bool:
 
 
 def disruption_of_update(*, stops_containers: bool) -> disruption.Disruption:
-    """Return the most that a node's updates can do to it."""
+    """Return the worst disruption that a node's updates can cause."""
     return "reboot" if stops_containers else "restart-consul"
 
 

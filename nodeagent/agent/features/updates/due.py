@@ -1,7 +1,8 @@
-"""Decides what a machine updates: packages, Consul and nodeagent, and whether it needs a reboot.
+"""Decides what a machine updates (packages, Consul, nodeagent), and whether it needs a reboot.
 
-The Engine stays within its major version until the spec names another: Docker 29 dropped the API
-versions that many programs used. So do containerd and runc, which come with it.
+The Engine stays within its major version until the spec selects another, because a major version
+can break clients: Docker 29 dropped API versions that many programs used. The same applies to
+containerd and runc, which come with the Engine.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Updates
 from nodeagent.spec.spec import NodeSpec
 
-#: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
+#: The packages from Debian, Ubuntu and Docker whose update restarts the Engine.
 ENGINE_PACKAGES = (
     "docker.io",
     "docker-ce",
@@ -37,14 +38,14 @@ ENGINE_PACKAGES = (
 
 @frozen_dataclass
 class DuePackages:
-    """The upgrades that the machine gets, and those that are held back."""
+    """The upgrades to install, and the upgrades that are held back."""
 
     upgrades: tuple[Upgrade, ...] = ()
     held: tuple[str, ...] = ()  # a message for each of the Engine's packages that is held back
 
 
 def select_upgrades(updates: Updates, updater: PackageManager) -> DuePackages:
-    """Query the package sources; raises HostError if they do not answer."""
+    """Return the available upgrades that the spec allows; raises HostError if a source fails."""
     upgrades = []
     held = []
     for newest in updater.upgrades():
@@ -70,7 +71,7 @@ def select_upgrades(updates: Updates, updater: PackageManager) -> DuePackages:
 
 
 def _is_major_version_allowed(updates: Updates, upgrade: Upgrade) -> bool:
-    """Whether an upgrade keeps the major version, or stays within the one that the spec names."""
+    """Whether an upgrade keeps the major version, or does not exceed the one in the spec."""
     if updates.engine is None:
         return major(upgrade.new) == major(upgrade.old)
     is_engine_itself = upgrade.name.startswith("docker")
@@ -83,37 +84,37 @@ def major(version: str) -> int:
 
 
 def without_epoch(version: str) -> str:
-    """Return a version without the number that Debian sorts by first (deb-version(7))."""
+    """Return a Debian version without its epoch, such as `5:` (deb-version(7))."""
     return version.rpartition(":")[2]
 
 
 def choose_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
     """Return the newest nodeagent that any server offers to all nodes, as `VERSION SHA256`.
 
-    Only servers can write the keys that are read here: whoever chooses the release has all machines
-    run their program. Nothing says which of two builds of one version is newer. So the one that was
-    `chosen` stays while a server has it, and all nodes get the same.
+    Only servers can write the keys that are read here, because whoever chooses the release can run
+    code on all machines. Two builds of the same version cannot be ordered, so the build that was
+    already `chosen` is kept as long as a server has it. That way all nodes install the same build.
     """
     keys = KvKeys(spec.key_prefix)
     releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
     if chosen in releases:
-        releases.insert(0, chosen)  # of equals, max takes the first
+        releases.insert(0, chosen)  # `max` returns the first of equal items
     return max(releases, key=numbers_of_release, default="")
 
 
 def numbers_of_release(release: str) -> tuple[int, ...]:
-    """Return what a release, as `VERSION SHA256`, is compared by."""
+    """Return the version numbers of a release given as `VERSION SHA256`, for comparison."""
     return version_numbers(release.partition(" ")[0])
 
 
 @frozen_dataclass
 class DueUpdates:
-    """The updates that this machine can have, of those that the spec asks for."""
+    """The updates that are available for this machine and enabled in its spec."""
 
     packages: tuple[Upgrade, ...] = ()
     held: tuple[str, ...] = ()
     restarts_engine: bool = False  # it still runs binaries that an earlier update has replaced
-    consul: str = ""  # the image, if its tag points to a newer one by now
+    consul: str = ""  # the image, if its tag now points to a newer image
     nodeagent: str = ""  # the newest release, as `VERSION SHA256`, if it is newer than this one
 
     def descriptions(self) -> Iterator[str]:
@@ -130,8 +131,8 @@ class DueUpdates:
 def is_engine_outdated(host: Host, updater: PackageManager) -> bool:
     """Whether the Engine was started before one of its packages was installed.
 
-    Debian's package leaves the restart to the owner. The Engine's version does not show a
-    patch of the distribution's, or a newer containerd or runc.
+    Debian's package leaves the restart to the owner. The Engine's version cannot be used, because
+    it shows neither a distribution's patch nor a newer containerd or runc.
     """
     engine = host.systemd.unit(paths.ENGINE_UNIT)
     return updater.was_installed_since(ENGINE_PACKAGES, engine.started_at_s)
@@ -152,9 +153,9 @@ def newer_consul(spec: NodeSpec, host: Host) -> str:
 
 
 def boot_needing_reboot(host: Host, updater: PackageManager) -> str:
-    """Return the id of this boot if the machine needs a reboot; else "".
+    """Return the current boot id if the machine needs a reboot, and otherwise "".
 
-    Some packages request one. Debian's kernels do not, unless unattended-upgrades is installed.
+    Some packages request a reboot. Debian's kernels do so only if unattended-upgrades is installed.
     """
     is_requested = host.files.exists(paths.REBOOT_REQUIRED)
     if not is_requested and not updater.has_new_kernel():

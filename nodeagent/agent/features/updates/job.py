@@ -1,8 +1,8 @@
-"""The job of nodeagent-update.service: check for updates, and install them in the node's slot.
+"""The job in nodeagent-update.service: checks for updates, and installs them in the node's slot.
 
-The step `updates` starts it and gives it the slot's number. It runs in its own unit, so the agent
-keeps running meanwhile, and can itself be replaced. What the job has found and done is kept in
-`paths.UPDATES`, so the next run completes one that was killed.
+The step `updates` starts the job, and passes it the slot's number. The job has its own unit, so the
+agent keeps running meanwhile, and can itself be replaced. The job stores its progress in
+`paths.UPDATES`, so the next run completes an interrupted one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec
 
 MAX_HISTORY_ENTRIES = 10
-CONSUL_TIMEOUT_S = 180  # how long a newer Consul may take until it has a leader
+CONSUL_TIMEOUT_S = 180  # for an updated Consul to have a leader again
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +90,7 @@ class UpdateJob:
         self._state = state
         self.host.files.write(paths.UPDATES, state.dump(), 0o600)
 
-    # -- what is due
+    # -- Checking
 
     def _check_and_download(self) -> DueUpdates:
         """Return the updates that are due, and download them."""
@@ -110,10 +110,10 @@ class UpdateJob:
         )
 
     def _newer_nodeagent(self) -> str:
-        """Return the newest release that the servers offer to all nodes, if this one is older.
+        """Return the release that the servers offer to all nodes, if it is newer than this one.
 
-        An acting server of release 0.1.0 also takes what a worker has registered. So a release is
-        installed only if a server has published it itself.
+        An acting server of release 0.1.0 also accepts a release that a worker has registered. So a
+        release is installed only if a server has published it itself.
         """
         keys = KvKeys(self.spec.key_prefix)
         release = self._read_slot().release
@@ -127,7 +127,7 @@ class UpdateJob:
         key = KvKeys(self.spec.key_prefix).update_slot
         return UpdateSlot.parse(self.host.consul.get(key).get(key, ABSENT).value)
 
-    # -- installing
+    # -- Installing
 
     def _use_slot(self, slot_number: int) -> None:
         """Install all updates that are due, and record the result."""
@@ -152,14 +152,14 @@ class UpdateJob:
         self._save(replace(self._state, last_slot=slot_number, due=(), boot_needing_reboot=boot_id))
 
     def _save_in_history(self, update: UpdateHistoryEntry) -> None:
-        """Add an update to the history, in place of an earlier entry for the same slot."""
+        """Add an update to the history, replacing any earlier entry for the same slot."""
         earlier = [
             entry for entry in self._state.history if entry.slot_number != update.slot_number
         ]
         self._save(replace(self._state, history=(*earlier, update)[-MAX_HISTORY_ENTRIES:]))
 
     def _install_all(self, due: DueUpdates) -> None:
-        """Install these updates; nodeagent comes last, as its new release starts a new agent."""
+        """Install these updates. nodeagent comes last, because installing it restarts the agent."""
         for description in due.descriptions():
             log.info("update %s", description)
         self.updater.install(due.packages)
@@ -172,9 +172,9 @@ class UpdateJob:
             self._installed_release = due.nodeagent
 
     def _update_consul(self, image: str) -> None:
-        """Have the agent start Consul from the new image, and wait until it has a leader again.
+        """Make the agent start Consul from the new image, and wait until it has a leader again.
 
-        Raises HostError when that takes too long.
+        Raises HostError on a timeout.
         """
         host = self.host
         old_invocation = host.systemd.unit(paths.CONSUL_UNIT).invocation
@@ -201,7 +201,7 @@ class UpdateJob:
         self.host.files.remove(file)
 
     def _verify_installed(self, due: DueUpdates) -> str:
-        """Return an error text if packages are still due, so that they are not tried for ever."""
+        """Return an error text if packages are still due, so that they are not retried forever."""
         if not due.packages:
             return ""
         still_due = select_upgrades(self.spec.updates, self.updater)

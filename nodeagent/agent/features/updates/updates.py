@@ -1,8 +1,8 @@
-"""The step `updates`: updates this node when it has the update slot, if the spec wants updates.
+"""The step `updates`: updates this node when it holds the update slot, if updates are enabled.
 
 The package manager runs in nodeagent-update.service (`job.py`), outside the agent's sandbox. This
-step starts that unit every few hours to check for updates, and in the node's slot to install them.
-Then it reboots the machine if an update needs that, and reports the result to the servers.
+step starts that unit every few hours to check for updates, and during the node's slot to install
+them. Then it reboots the machine if an update requires it, and reports the result to the servers.
 On the acting server, the step also runs `coordinator.py`, which assigns the slot.
 """
 
@@ -46,7 +46,8 @@ CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
 # nodeagent-update.service, which it would restart in the middle of an update of libc or Python.
 _REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."
 _PATTERNS = "".join(f'    "^{package.replace(".", "[.]")}$";\n' for package in ENGINE_PACKAGES)
-#: Each configuration file with its text, by the path that shows that its program is installed.
+#: The path and text of each configuration file, keyed by a path that exists if its program is
+#: installed.
 EXCLUSION_FILES: Mapping[Path, tuple[Path, str]] = {
     Path("/usr/bin/unattended-upgrade"): (
         paths.UNATTENDED_UPGRADES,
@@ -65,15 +66,15 @@ EXCLUSION_FILES: Mapping[Path, tuple[Path, str]] = {
 
 @frozen_dataclass
 class UpdatesState:
-    """What this node knows of its updates; from `now` on, only if the spec wants updates."""
+    """The state of this node's updates. Most fields are set only if updates are enabled."""
 
     node: str
-    exclusion_files: Mapping[Path, str | None]  # the text of each such file, if it applies here
+    exclusion_files: Mapping[Path, str | None]  # the current text of each applicable file
     has_job_state: bool  # paths.UPDATES exists
     now: float = 0.0  # in s since 1970
     job: UpdateJobState = NEVER_RUN
     started_slot: str = ""  # the number of the slot that the unit was started for
-    request: str = ""  # what `nodeagent update --now` has left for the servers
+    request: str = ""  # written by `nodeagent update --now`, to be passed to the servers
     unit: Unit = Unit("loaded", "inactive")  # nodeagent-update.service
     unit_age_s: float = 0.0  # since its last start
     journal: tuple[str, ...] = ()
@@ -81,7 +82,7 @@ class UpdatesState:
     is_going_down: bool = False
     engine: Unit = Unit("loaded", "active")
     engine_journal: tuple[str, ...] = ()
-    is_restart_pending: bool = False  # the Engine has yet to be restarted for its options
+    is_restart_pending: bool = False  # the Engine must be restarted to apply its options
     slot: UpdateSlot = UpdateSlot()
     release: str = ""  # the nodeagent that this server offers to all nodes, as `VERSION SHA256`
     entries: Mapping[str, Entry] = field(default_factory=dict)  # this node's keys in Consul
@@ -99,7 +100,9 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     has_job_state = files.exists(paths.UPDATES)
     if spec.updates.window is None:
         rollout = (
-            coordinator.observe_rolling_update(spec, host) if _is_slot_left(spec, host) else None
+            coordinator.observe_rolling_update(spec, host)
+            if _has_leftover_slot(spec, host)
+            else None
         )
         return UpdatesState(node, exclusion_files, has_job_state, rollout=rollout)
     keys = KvKeys(spec.key_prefix)
@@ -134,14 +137,14 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     return replace(state, objection=own_objection(spec, host, disruption))
 
 
-def _is_slot_left(spec: NodeSpec, host: Host) -> bool:
-    """Whether updates were turned off during a node's slot, which would hold the lock for ever."""
+def _has_leftover_slot(spec: NodeSpec, host: Host) -> bool:
+    """Whether updates were turned off during a slot, which would then hold the lock forever."""
     holders = read_lock(spec, host).holders if spec.is_server else []
     return any(holder.purpose == maintenance_lock.UPDATE for holder in holders)
 
 
 def _own_release(spec: NodeSpec, host: Host) -> str:
-    """Return the release that this server offers; "" on a worker, or if the spec wants none."""
+    """Return the release that this server offers; "" on a worker, or if self-updates are off."""
     if not spec.is_server or "nodeagent" not in spec.updates.packages:
         return ""
     digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
@@ -176,7 +179,7 @@ def _update_exclusion_files(spec: NodeSpec, state: UpdatesState) -> list[Change]
 
 
 def _withdraw_from_updates(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Delete what this node has published about updates, and its files; the job's goes last."""
+    """Delete this node's update records in Consul, and its files; the job's state file last."""
     if not state.has_job_state:
         return []
     keys = KvKeys(spec.key_prefix)
@@ -193,9 +196,9 @@ def _withdraw_from_updates(spec: NodeSpec, state: UpdatesState) -> list[Change]:
 
 
 def _publish_report(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Publish what is due here, how the last slot ended, and which release this server offers.
+    """Publish the updates due here, the result of the last slot, and this server's release.
 
-    A request for an update that the servers have taken is removed first.
+    An update request that the servers have accepted is removed first.
     """
     if state.request and state.slot.requests.get(state.node) == state.request:
         return [RemoveFile(paths.UPDATE_REQUESTED)]
@@ -237,18 +240,18 @@ def _build_report(spec: NodeSpec, state: UpdatesState) -> UpdateReport:
 
 
 def _last_check_serial(state: UpdatesState) -> int:
-    """Return the last `check_serial` for which this node has checked, or has failed to."""
+    """Return the last `check_serial` for which this node has run a check, successful or not."""
     return state.slot.check_serial if state.unit.has_failed else state.job.check_serial
 
 
 def _error_in_slot(job: UpdateJobState, slot_number: int) -> str:
-    """Return why the updates in a slot failed; "" if they did not, or are yet to be installed."""
+    """Return why the updates in a slot failed; "" if they succeeded or have not run yet."""
     has_ended = bool(job.history) and job.history[-1].slot_number == slot_number
     return job.history[-1].error if has_ended else ""
 
 
 def _is_updating_or_has_failed(state: UpdatesState) -> bool:
-    """Whether this node is to update itself now, or updates have stopped at this node."""
+    """Whether this node should update itself now, or the rolling update has failed here."""
     return state.slot.node == state.node and state.slot.phase in ("update", "failed")
 
 
@@ -276,7 +279,7 @@ def _unit_failure(state: UpdatesState) -> str:
 
 
 def _plan_own_slot(spec: NodeSpec, state: UpdatesState) -> Plan | None:
-    """Do what is next in this node's slot; None if it does not have the slot, or has finished."""
+    """Plan the next action in this node's slot; None if it has no slot, or has finished."""
     if state.slot.node != state.node or state.slot.phase not in ("drain", "update"):
         return None
     if state.slot.phase == "drain":
@@ -308,7 +311,7 @@ def _plan_check(state: UpdatesState) -> Plan | None:
         return change(
             StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
         )
-    # No node waits for a check, so a failed one has the longest back-off at once.
+    # No node waits for a check, so a failed check is retried after the longest back-off.
     retry_s = downloads.wait_s(math.inf, state.job.retry_after_s)
     interval_s = retry_s if state.job.check_error else CHECK_INTERVAL_S
     if state.now - state.job.checked_at < interval_s:
