@@ -132,8 +132,8 @@ def _move_tasks(
                 keys.drain_request(state.node), request.dump(), request_entry.index, reason
             )
         )
-    answer = DrainStatus.parse(state.entry(keys.drain_status(state.node)).value)
-    if answer is None or answer.id != attempt:
+    answer = request.matching(DrainStatus.parse(state.entry(keys.drain_status(state.node)).value))
+    if answer is None:
         return wait("a server to move this node's tasks")
     if objection := data_objection(answer.local_data):
         return _block_on(objection)

@@ -32,7 +32,6 @@ from nodeagent.shared.disruption import Disruption, Objection
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.drain_records import (
     NO_RESPONSE_TIMEOUT_S,
-    STOP_OLD_TASKS_S,
     DrainRequest,
     DrainStatus,
 )
@@ -232,8 +231,8 @@ def _drain(state: RestartState) -> Plan | None:
         request = DrainRequest.for_restart(drain.now)
         key, reason = state.lock.keys.drain_request(state.node), "request this node's drain"
         return change(UpdateRecord(key, request.dump(), drain.request.index, reason))
-    status = drain.status if drain.status and drain.status.id == request.id else None
-    timeout_s = request.timeout_s + STOP_OLD_TASKS_S if status else NO_RESPONSE_TIMEOUT_S
+    status = request.matching(drain.status)
+    timeout_s = request.max_wait_s if status else NO_RESPONSE_TIMEOUT_S
     if (status and status.state != "moving") or abs(drain.now - request.made_at) > timeout_s:
         return None
     return wait("this node's tasks to move to others, before its Engine restarts")

@@ -86,6 +86,15 @@ class DrainRequest:
     def made_at(self) -> float:
         return int(self.id) / 1000
 
+    @property
+    def max_wait_s(self) -> int:
+        """How long a client waits for the drain: for new tasks to start, and old ones to stop."""
+        return self.timeout_s + STOP_OLD_TASKS_S
+
+    def matching(self, status: DrainStatus | None) -> DrainStatus | None:
+        """Return the status if it is about this request, and not left from an earlier one."""
+        return status if status is not None and status.id == self.id else None
+
     def dump(self) -> str:
         return json_records.dump(self)
 

@@ -185,10 +185,10 @@ def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
 def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
     """Return a notice if this node stays drained until an operator ends the drain."""
     request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
-    status = DrainStatus.parse(state.own_value(keys.drain_status(state.node)))
     if request is None or request.reason in SHUTDOWN_REASONS:
         return ""
-    is_drained = status is not None and status.id == request.id and status.state != "stopped"
+    status = request.matching(DrainStatus.parse(state.own_value(keys.drain_status(state.node))))
+    is_drained = status is not None and status.state != "stopped"
     return "it is drained, until: nodeagent drain --back" if is_drained else ""
 
 

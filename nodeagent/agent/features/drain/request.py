@@ -16,7 +16,6 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.drain_records import (
     NO_RESPONSE_TIMEOUT_S,
     SHUTDOWN_REASONS,
-    STOP_OLD_TASKS_S,
     UNDRAIN_TIMEOUT_S,
     DrainRequest,
     DrainStatus,
@@ -71,7 +70,7 @@ class DrainClient:
 
     def cancel_if_stopped(self, request_id: str) -> None:
         """Delete a request that the servers have refused, or it would be mistaken for a drain."""
-        status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
+        status = self._current_status()
         if status is not None and (status.id, status.state) == (request_id, "stopped"):
             self.cancel_request()
 
@@ -84,13 +83,12 @@ class DrainClient:
         last_response_s = clock.monotonic()
         is_shutting_down = request.reason in SHUTDOWN_REASONS
         last = DrainStatus(request.id, "silent", "no server answers")
-        timeout_s = request.timeout_s + STOP_OLD_TASKS_S
-        for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=timeout_s):
+        for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=request.max_wait_s):
             try:
-                status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
+                status = request.matching(self._current_status())
             except HostError:
                 status = None
-            if status is not None and status.id == request.id:
+            if status is not None:
                 if status.state != "moving":
                     return status
                 if status != last:
@@ -107,6 +105,9 @@ class DrainClient:
             if not self._read_key(self._keys.drain_status(self.node)):
                 return True
         return False
+
+    def _current_status(self) -> DrainStatus | None:
+        return DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
 
     def _read_key(self, key: str) -> str:
         return self.host.consul.get(key).get(key, ABSENT).value
