@@ -1,10 +1,12 @@
-"""Which node has the live copy of each volume, and what contradicts that. It has no side effects.
+"""Determines which node has the live copy of each volume, and finds what contradicts that record.
 
-The record is a label of that node in the Swarm (`location_label`). It exists for the volumes of
-services with one task. If several nodes have the label, the owner has given each its own copy.
-A label disappears with its node, so the servers also keep a `LocationHistory` in Consul.
+The record is a label on that node in the Swarm (`location_label`). It exists for the volumes of
+services with a single task. If several nodes have the label, the owner has deliberately given each
+its own copy. A label disappears with its node, so the servers also keep a `LocationHistory` in
+Consul.
 
-The step `locations` writes both. Everything that needs to know where data is asks `Locations`.
+The step `locations` writes both. All code that needs to know where data is asks `Locations`. This
+module has no side effects.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Has a cluster continue after it has lost a quorum, its addresses or Consul's data.
+"""Recovers a cluster that has lost a quorum, its addresses or Consul's data.
 
-`run` surveys all machines, says what `plan.py` makes of that, and asks. `Recovery.carry_out` has
-the order of the work. Nothing is recorded in between: a run that was interrupted leaves a state
-like any other, and the next one goes on from its own survey. The list of machines is written last.
+`run` surveys all machines, prints what plan.py concludes, and asks for confirmation.
+`Recovery.carry_out` defines the order of the work. No progress is recorded: an interrupted run
+leaves a state like any other, and the next run continues from its own survey. The list of machines
+is written last.
 """
 
 from __future__ import annotations
@@ -51,6 +52,14 @@ ELECTION_TIMEOUT_S = 30.0  # the Swarm's managers begin one 10 to 20 s after the
 TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to meet
 UNLISTED_TIMEOUT_S = 60.0  # for nodes that cannot be helped from here to return by themselves
 POLL_S = 3.0
+SURVEY_TIMEOUT_S = 120.0
+# $1 is the task. $2 is the file of this computer's release, if the installed one is too old; the
+# next push removes what that unpacks.
+TASK_SCRIPT = f"""
+[ -n "$2" ] || exec {paths.LAUNCHER} recovery-task "$1"
+SHIV_ROOT={UNPACKED_RELEASE} exec python3 "$2" recovery-task "$1"
+"""
+RELAYED_TASK_SCRIPT = "exec 2>&1" + TASK_SCRIPT  # so that an error is shown with its node's name
 
 
 @frozen_dataclass
@@ -61,6 +70,15 @@ class RecoverRequest:
     gone: Sequence[str] = ()  # names of servers
     is_plan: bool = False
     is_confirmed: bool = False  # --yes
+
+
+class _Late(HostError):
+    """A node has not come to the awaited state in time."""
+
+    def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
+        cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
+        super().__init__("wait for", machine.name, cause, f"see {diagnose}, and run this again")
+        self.machine = machine
 
 
 def run(pusher: Pusher, request: RecoverRequest) -> Exit:
@@ -169,16 +187,7 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
     return Exit.OK
 
 
-# -- Surveys the nodes, and has them carry out their tasks.
-
-SURVEY_TIMEOUT_S = 120.0
-# $1 is the task. $2 is the file of this computer's release, if the installed one is too old; the
-# next push removes what that unpacks.
-TASK_SCRIPT = f"""
-[ -n "$2" ] || exec {paths.LAUNCHER} recovery-task "$1"
-SHIV_ROOT={UNPACKED_RELEASE} exec python3 "$2" recovery-task "$1"
-"""
-RELAYED_TASK_SCRIPT = "exec 2>&1" + TASK_SCRIPT  # so that an error is shown with its node's name
+# -- Work on the nodes
 
 
 @dataclass
@@ -458,15 +467,6 @@ class Recovery:
 
     def _arguments(self, machine: Target, task: RecoveryTask) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")
-
-
-class _Late(HostError):
-    """A node has not come to the awaited state in time."""
-
-    def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
-        cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
-        super().__init__("wait for", machine.name, cause, f"see {diagnose}, and run this again")
-        self.machine = machine
 
 
 def _servers_with_stopped_consul(situation: Situation) -> list[Target]:

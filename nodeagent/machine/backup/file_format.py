@@ -33,6 +33,7 @@ USER_FILES = "files"  # in the archive: the files that `backups.before` has writ
 _MAX_HEADER_BYTES = 200
 _TAG_BYTES = sodium.crypto_secretstream_xchacha20poly1305_ABYTES
 _FINAL = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
+_STATE = "state.bin"
 
 
 def write(
@@ -192,9 +193,7 @@ class _Decryptor(io.RawIOBase):
         return self._chunk.readinto(buffer)
 
 
-# -- Looks into a snapshot of Consul, a gzipped tar file (consul snapshot/archive.go).
-
-_STATE = "state.bin"
+# -- Consul's snapshots
 
 
 def is_snapshot_whole(snapshot: bytes) -> bool:

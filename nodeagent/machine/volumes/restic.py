@@ -1,4 +1,7 @@
-"""Runs restic on one repository. It works with every version from Debian 11's 0.11 on."""
+"""Runs restic on one repository, on this machine or on another one over SSH.
+
+All versions from 0.11, which Debian 11 ships, are supported.
+"""
 
 from __future__ import annotations
 
@@ -351,7 +354,7 @@ def _sftp_options(address: str, file_paths: Mapping[str, str]) -> list[str]:
     return [f"--option=sftp.command={command}"]
 
 
-# -- Runs restic on another machine, over SSH, so that the owner's computer needs none.
+# -- restic over SSH
 
 MAX_OUTCOME_BYTES = 1 << 16
 # Its arguments are PROGRAM=PACKAGE. On a new machine, cloud-init may still be using apt.

@@ -1,4 +1,10 @@
-"""The names of backup files, and the names and passwords of the repositories."""
+"""The names of cluster backup files, and the names and passwords of the restic repositories.
+
+A file's name consists of the cluster's name, the time, and the start of the file's SHA-256.
+
+Each machine has its own repository. docs/restore.md shows how to derive a repository's password
+with openssl, so the derivation of names and passwords must never change.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +17,12 @@ from collections.abc import Collection
 
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
-# -- The names of backup files, which have the cluster, the time and the beginning of the digest.
-
+CLUSTER_REPOSITORY = "cluster"  # for the backups of the cluster itself; no node's name is like it
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
+
+
+# -- Files
 
 
 def file_name(cluster: str, taken_at: float, sha256: str) -> str:
@@ -44,11 +52,7 @@ def backup_names(names: Collection[str]) -> list[str]:
     return [name for _, name in sorted((at, name) for name, at in times.items() if at is not None)]
 
 
-# -- The names and the passwords of the repositories: each machine has one of its own.
-#
-# docs/restore.md derives a password with openssl, so neither derivation may ever change.
-
-CLUSTER_REPOSITORY = "cluster"  # for the backups of the cluster itself; no node's name is like it
+# -- Repositories
 
 
 def repository_name(node: str, secret: str) -> str:

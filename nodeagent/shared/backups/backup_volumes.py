@@ -1,4 +1,8 @@
-"""Which volumes are backed up, which a restore has to bring, and which are in no backup."""
+"""Determines which volumes are backed up, which a restore needs, and which are in no backup.
+
+A restore derives the volumes that it needs from the services' mounts on each of their nodes, and
+not from the snapshots that it finds. That is how it notices a missing backup.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,32 @@ from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeRest
 if TYPE_CHECKING:
     from nodeagent.shared.backups.contents import Backup
 
+BINDS_LABEL = "nodeagent.backup.binds"  # true: its writable bind mounts are backed up, too
+DUMP_LABEL = "nodeagent.backup.dump"  # a shell command that runs in its container before a backup
+_LABELS = (BINDS_LABEL, DUMP_LABEL, DISPOSABLE_LABEL)
+MAX_NAMES = 12  # in a sentence
 
-# -- Says which volumes a restore has to bring: those that the services mount, on each of their
-# nodes.
-#
-# A restore goes by this, and not by the backups that it finds, so that it notices a missing one.
+
+# -- Volumes to back up
+
+
+def backup_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {name: str(labels[name]) for name in _LABELS if name in labels}
+
+
+def backed_up_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
+    """Return a service's mounts with data on one node; bind mounts only if its label asks."""
+    labels = service.template.labels | service.labels
+    has_binds = str(labels.get(BINDS_LABEL)).lower() == "true"
+    return [each for each in local_mounts(service, shared) if has_binds or each.kind == "volume"]
+
+
+def is_source_of(source: str, name: str) -> bool:
+    """Whether a mount's source, which may have templates such as `{{.Task.Slot}}`, is this name."""
+    if name == source or ".." in name.split("/"):
+        return name == source
+    literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
+    return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
 
 
 def is_single(service: SwarmService) -> bool:
@@ -41,6 +66,20 @@ def single_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED
     """Return the volumes of a service with one task, except those with a template in their name."""
     sources = [mount.source.rstrip("/") for mount in backed_up_mounts(service, shared)]
     return [name for name in dict.fromkeys(sources) if is_single(service) and "{{" not in name]
+
+
+def mounts(service: SwarmService, volume: str) -> bool:
+    """Whether a service has data in a volume of this name."""
+    return any(is_source_of(mount.source, volume) for mount in backed_up_mounts(service))
+
+
+def users(services: Mapping[str, SwarmService], volumes: Collection[str]) -> list[SwarmService]:
+    """Return the services that have data in any of these volumes."""
+    ordered = [services[name] for name in sorted(services)]
+    return [each for each in ordered if any(mounts(each, volume) for volume in volumes)]
+
+
+# -- Volumes to restore
 
 
 def of_service(
@@ -138,46 +177,7 @@ def last_repositories(
     return [name for name in last_first if name in of_nodes] or last_first[:1]
 
 
-def mounts(service: SwarmService, volume: str) -> bool:
-    """Whether a service has data in a volume of this name."""
-    return any(is_source_of(mount.source, volume) for mount in backed_up_mounts(service))
-
-
-def users(services: Mapping[str, SwarmService], volumes: Collection[str]) -> list[SwarmService]:
-    """Return the services that have data in any of these volumes."""
-    ordered = [services[name] for name in sorted(services)]
-    return [each for each in ordered if any(mounts(each, volume) for volume in volumes)]
-
-
-# -- The labels by which a service says how its volumes are backed up, and which mounts are.
-
-BINDS_LABEL = "nodeagent.backup.binds"  # true: its writable bind mounts are backed up, too
-DUMP_LABEL = "nodeagent.backup.dump"  # a shell command that runs in its container before a backup
-_LABELS = (BINDS_LABEL, DUMP_LABEL, DISPOSABLE_LABEL)
-
-
-def backup_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    return {name: str(labels[name]) for name in _LABELS if name in labels}
-
-
-def backed_up_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return a service's mounts with data on one node; bind mounts only if its label asks."""
-    labels = service.template.labels | service.labels
-    has_binds = str(labels.get(BINDS_LABEL)).lower() == "true"
-    return [each for each in local_mounts(service, shared) if has_binds or each.kind == "volume"]
-
-
-def is_source_of(source: str, name: str) -> bool:
-    """Whether a mount's source, which may have templates such as `{{.Task.Slot}}`, is this name."""
-    if name == source or ".." in name.split("/"):
-        return name == source
-    literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
-    return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
-
-
-# -- Names the volumes of services that are in no backup. Each command about backups says so.
-
-MAX_NAMES = 12  # in a sentence
+# -- Volumes without a backup
 
 
 def missing_of_services(

@@ -1,10 +1,11 @@
-"""The storage below `backups.volumes.repository`: its repositories, and the backups in them.
+"""The storage below `backups.volumes.repository`: its restic repositories and their snapshots.
 
-Each machine has a repository for its volumes, and one more has the cluster's own backups. restic
-cannot list repositories, so each snapshot in that one names the others in its tags. All else that a
-restore goes by is in tags too, so the storage and secrets.json are enough to list everything.
+Each machine has a repository for its volumes, and one more repository holds the cluster backups.
+restic cannot list repositories, so each snapshot of a cluster backup lists the others in its tags.
+Everything else that a restore relies on is stored in tags too, so the storage and secrets.json are
+enough to list all backups.
 
-Every later release has to read these tags, so add to them and never change them.
+Every later release must be able to read these tags. Add new tags, but never change existing ones.
 """
 
 from __future__ import annotations
@@ -30,8 +31,12 @@ from nodeagent.spec.cluster_secrets import ServerSecrets
 CONSISTENT: Consistency = "consistent"
 DUMP: Consistency = "dump"
 MAX_PARALLEL = 3  # restic takes 60 MB and half a second of a processor to open a repository
+PREFIX = "restic."
+VARIABLES_FILE = "restic.env"
+MAX_CHARACTERS = 64_000  # of all files together; each node gets them in one key of Consul
 _RESTORED = "restored"
 _REPOSITORY_NAME = re.compile(r"[a-z0-9][\w.-]*-[0-9a-f]{16}", re.ASCII)
+_ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(["']?)([^\0]*)\2""", re.ASCII)
 
 
 @frozen_dataclass
@@ -59,7 +64,7 @@ class StoredBackups:
     failures: Mapping[str, str] = field(default_factory=dict)  # why a whole repository cannot
 
 
-# -- tags
+# -- Snapshot tags
 
 
 def volume_tags(backup: VolumeBackup) -> list[str]:
@@ -156,7 +161,7 @@ def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:
     )
 
 
-# -- repositories
+# -- Repositories
 
 
 def with_credentials(address: str, credentials: Mapping[str, str]) -> Restic:
@@ -265,12 +270,7 @@ def repositories_named(stored: StoredBackups) -> set[str]:
     return {name for backup in stored.cluster for name in backup.repositories}
 
 
-# -- The files `restic.*` of a cluster's directory, which hold the credentials of the storage.
-
-PREFIX = "restic."
-VARIABLES_FILE = "restic.env"
-MAX_CHARACTERS = 64_000  # of all files together; each node gets them in one key of Consul
-_ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(["']?)([^\0]*)\2""", re.ASCII)
+# -- Credentials
 
 
 def parse_variables(text: str, file: str) -> dict[str, Secret]:

@@ -1,7 +1,7 @@
-"""The records of a cluster's backups and of its restore, in Consul's KV store and in local files.
+"""The records of cluster backups and cluster restores, in Consul's KV store and in local files.
 
-Servers write them. Each `parse` accepts what any release has written, and treats anything else as
-if there were no record. All times are in seconds since 1970.
+Servers write them. Each `parse` accepts the records of every release, and treats any other text as
+a missing record. All times are in seconds since 1970.
 """
 
 from __future__ import annotations
@@ -13,6 +13,11 @@ from typing import Annotated, Literal
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Key, Seconds
+
+BEFORE_COMMAND = "backups.before"
+OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
+MIN_OVERDUE_S = 1800.0
+ClaimedWork = Literal["", "backup", "restore consul", "restore swarm"]
 
 
 @frozen_dataclass
@@ -48,9 +53,6 @@ class BackupIndex:
     @classmethod
     def parse(cls, text: str) -> BackupIndex:
         return json_records.parse(cls, text) or cls()
-
-
-ClaimedWork = Literal["", "backup", "restore consul", "restore swarm"]
 
 
 @frozen_dataclass
@@ -155,12 +157,6 @@ class RestoreProgress:
         return json_records.parse(cls, text) or cls()
 
 
-# -- Says when a backup of the cluster or of a volume is overdue.
-
-OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
-MIN_OVERDUE_S = 1800.0
-
-
 def is_overdue(every_s: int, at: float, now: float) -> bool:
     """Whether something that is due with each backup, and was last done `at`, is overdue."""
     return bool(every_s) and now - at > max(OVERDUE_FACTOR * every_s, MIN_OVERDUE_S)
@@ -171,6 +167,3 @@ def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
     if not summary.taken_at:
         return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
     return is_overdue(summary.every_s, summary.taken_at, now)
-
-
-BEFORE_COMMAND = "backups.before"

@@ -17,8 +17,7 @@ from nodeagent.shared.backups.backup_volumes import backed_up_mounts
 from nodeagent.shared.backups.contents import OBJECT_KINDS, Backup
 from nodeagent.shared.records.backup_records import MissingVolume
 
-# -- What `nodeagent backup` prints: the list of backups and volumes, or the contents of a file.
-
+MAX_NAMES = 12  # of one kind, in a description
 CONSISTENCIES = {
     "consistent": "consistent",
     "dump": "with a dump",
@@ -70,6 +69,9 @@ class BackupListing:
     notes: tuple[str, ...] = ()  # on restores that are not done, and on old backups that stay
 
 
+# -- The list
+
+
 def lines(listing: BackupListing, now: float) -> Iterator[str]:
     """Yield the list as text. The rows of its table are indented, and the messages are not."""
     yield f"backups: {listing.message}"
@@ -116,9 +118,7 @@ def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
 
 
-# -- Says what is in a backup, for `backup FILE` and before a restore.
-
-MAX_NAMES = 12  # of one kind, in a description
+# -- Contents of one backup
 
 
 def format_minute(at: float) -> str:

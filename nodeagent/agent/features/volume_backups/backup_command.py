@@ -1,4 +1,4 @@
-"""What `nodeagent backup` does with volumes: reads their last backups, and requests new ones."""
+"""The volumes' part of `nodeagent backup`: lists their last backups, and requests new ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,12 @@ from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
 from nodeagent.shared.volume_locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
-# -- Reads each volume's last backup, and what is wrong with it, for `nodeagent backup`.
+POLL_S = 0.5
+START_TIMEOUT_S = 120.0  # for a node to begin; it may be paused, or its agent may not run
+OUTAGE_TIMEOUT_S = 60.0  # for Consul to answer again
+
+
+# -- Listing
 
 
 def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
@@ -105,11 +110,7 @@ def _listed(repository: RepositoryRecord, volume: VolumeState, *, is_lost: bool)
     )
 
 
-# -- Has all nodes back up their volumes now, for `backup --now`, and follows the records.
-
-POLL_S = 0.5
-START_TIMEOUT_S = 120.0  # for a node to begin; it may be paused, or its agent may not run
-OUTAGE_TIMEOUT_S = 60.0  # for Consul to answer again
+# -- backup --now
 
 
 def back_up_now(spec: NodeSpec, host: Host) -> list[str]:

@@ -1,4 +1,10 @@
-"""Backs up one group of volumes, in the way that disturbs its containers least."""
+"""Backs up one group of volumes with as little disruption to its containers as possible.
+
+Idle volumes are backed up in place. Volumes that are being written to are first copied while their
+containers run, and the containers are paused only while the files that changed in the meantime are
+copied again. The snapshot of that copy is crash-consistent: a database recovers from it as it does
+after a power cut.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +32,16 @@ from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 
 QUIET_S = 60.0  # volumes without a change for so long are first tried without a copy
 DUMP_TIMEOUT_S = 3600.0
+MIN_FREE_BYTES = GIB  # what a copy or a restore leaves to the services
+COPY_TIMEOUT_S = 12 * 3600.0  # while the containers run
+TIMESTAMP_STEP_S = 1.0  # the coarsest that file systems have
+PAUSE_RETRIES_S = 3.0  # the group's other containers may be paused meanwhile
+SCANS_IN_PAUSE = 4  # one before and one after rsync, which scans both sides
+COPIES_DIRECTORY = "nodeagent-volume-copies"  # in the Engine's data-root
+
+
+class NoConsistentCopy(Exception):
+    """The text says why, and completes "it is not consistent, because …"."""
 
 
 @frozen_dataclass
@@ -39,6 +55,14 @@ class Stored:
     paused_s: float = 0.0
     remark: str = ""
     dump_error: str = ""
+
+
+@frozen_dataclass
+class Copy:
+    """The copies of a group of volumes."""
+
+    paths: Mapping[str, Path]  # by the volume's name
+    paused_s: float
 
 
 @frozen_dataclass
@@ -135,50 +159,7 @@ class GroupBackup:
         return Stored(now, results, consistency, is_whole)
 
 
-# -- Copies volumes that are being written to, as they are at one instant.
-#
-# They are copied while their containers run. These are paused only while the files that have
-# changed meanwhile are copied again. A database opens from such a copy as it does after a power
-# cut.
-
-MIN_FREE_BYTES = GIB  # what a copy or a restore leaves to the services
-COPY_TIMEOUT_S = 12 * 3600.0  # while the containers run
-TIMESTAMP_STEP_S = 1.0  # the coarsest that file systems have
-PAUSE_RETRIES_S = 3.0  # the group's other containers may be paused meanwhile
-SCANS_IN_PAUSE = 4  # one before and one after rsync, which scans both sides
-COPIES_DIRECTORY = "nodeagent-volume-copies"  # in the Engine's data-root
-
-
-class NoConsistentCopy(Exception):
-    """The text says why, and completes "it is not consistent, because …"."""
-
-
-@frozen_dataclass
-class Copy:
-    """The copies of a group of volumes."""
-
-    paths: Mapping[str, Path]  # by the volume's name
-    paused_s: float
-
-
-def remove_copies(host: Host) -> None:
-    host.files.remove_tree(swarm_mode.data_root(host) / COPIES_DIRECTORY)
-
-
-def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
-    """Return a time from which `changes` finds every write that is made from now on."""
-    since = host.clock.now() - TIMESTAMP_STEP_S
-    for source in sources.values():
-        directories.flush(source)
-    return since
-
-
-def _changes_while_copying(
-    sources: Mapping[str, Path], since: float
-) -> dict[str, frozenset[ChangedFile]]:
-    """Return the changed files of those volumes that have any."""
-    found = {name: directories.changes_since(source, since) for name, source in sources.items()}
-    return {name: files for name, files in found.items() if files}
+# -- Consistent copies
 
 
 @frozen_dataclass
@@ -293,3 +274,23 @@ class Copier:
         yield
         with contextlib.suppress(HostError):  # it has run
             self.host.systemd.stop(f"{unit}.timer")
+
+
+def remove_copies(host: Host) -> None:
+    host.files.remove_tree(swarm_mode.data_root(host) / COPIES_DIRECTORY)
+
+
+def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
+    """Return a time from which `changes` finds every write that is made from now on."""
+    since = host.clock.now() - TIMESTAMP_STEP_S
+    for source in sources.values():
+        directories.flush(source)
+    return since
+
+
+def _changes_while_copying(
+    sources: Mapping[str, Path], since: float
+) -> dict[str, frozenset[ChangedFile]]:
+    """Return the changed files of those volumes that have any."""
+    found = {name: directories.changes_since(source, since) for name, source in sources.items()}
+    return {name: files for name, files in found.items() if files}

@@ -1,7 +1,7 @@
-"""Opens a repository from a node, creates it once, and does the daily work on it.
+"""Opens, creates and maintains restic repositories, and stores cluster backups in one of them.
 
-That work is the retention, and reading a part of the data. Neither is a part of a backup: storage
-that refuses to delete takes backups all the same.
+Maintenance runs once a day. It applies the retention policy, and checks one part of the data.
+Neither is part of a backup, so backups also succeed on storage that refuses deletions.
 """
 
 from __future__ import annotations
@@ -58,6 +58,20 @@ def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic
     return replace(restic, cache=paths.RESTIC_CACHE, is_read_only=spec.rehearsal)
 
 
+def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = None) -> Storage:
+    """Return the storage, by default with the cluster's credentials; raises RefusedError."""
+    keys = load_node_secrets(spec, host)
+    if not isinstance(keys, ServerSecrets):
+        raise RefusedError("only a server can open all of the storage: run it on one")
+    if not spec.backups.volumes.repository:
+        raise RefusedError(
+            "there is no storage to restore from: the spec has no backups.volumes.repository. "
+            "This lists the backups that the nodes keep: nodeagent backup"
+        )
+    files = credentials.files if credentials else ClusterRecords.read(spec, host).credentials
+    return _storage_for(spec, host, keys, files)
+
+
 def _storage_for(
     spec: Spec, host: Host, keys: ServerSecrets, credentials: Mapping[str, str]
 ) -> Storage:
@@ -99,7 +113,48 @@ def problem_in(error: HostError) -> RepositoryProblem:
     return "unreachable" if is_opening else ""
 
 
-# -- the daily work
+def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str) -> None:
+    """Read and write at an address, with these credentials or the cluster's; raises HostError."""
+    volumes = replace(spec.backups.volumes, repository=address)
+    spec = replace(spec, backups=replace(spec.backups, volumes=volumes))
+    credentials = json_records.parse(Credentials, credentials_json)
+    restic = open_storage(spec, host, credentials).repository(CLUSTER_REPOSITORY)
+    if spec.rehearsal:
+        restic.try_reading()
+        return
+    prepare(host, restic)
+    restic.try_writing()
+
+
+def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
+    """Store a backup, and do the daily work on that repository; raises HostError.
+
+    The caller holds the cluster's claim, so no other server writes there meanwhile.
+    """
+    opened = open_storage(spec, host)
+    restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
+    prepare(host, restic)
+    stored = opened.read_cluster(is_complete=False).cluster
+    if not any(each.name == file.name for each in stored):
+        serial = 1 + max((each.serial for each in stored), default=0)
+        tags = storage.cluster_tags(manifest, file.stat().st_size, serial)
+        if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
+            raise HostError("run", "restic backup", f"it could not read {file}")
+
+    def find_expired() -> list[str]:
+        backups, every_s = opened.read_cluster().cluster, spec.backups.every_s
+        return expired_of_cluster(backups, records.lineage(host), every_s, now)
+
+    records, now = ClusterRecords.read(spec, host), host.clock.now()
+    maintenance = records.maintenance.continued_for(restic.address, now)
+    if volumes_schedule.is_maintenance_due(maintenance, now):
+        maintenance = maintain(host, restic, maintenance, find_expired)
+    if maintenance != records.maintenance:
+        key = records.keys.storage_maintenance
+        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
+
+
+# -- Daily maintenance
 
 
 def maintain(
@@ -139,6 +194,9 @@ def forget(restic: Restic, find_expired: Callable[[], Sequence[str]]) -> str:
 
 def _describe(error: HostError) -> str:
     return shorten(str(error), MAX_ERROR_CHARACTERS)
+
+
+# -- Retention
 
 
 def expired_of_cluster(
@@ -199,61 +257,3 @@ def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
 
 def _has_shrunk(run: choice.Run, earlier: choice.Run) -> bool:
     return any(choice.is_much_smaller(b, earlier.backups[b.volume]) for b in run.backups.values())
-
-
-# -- Stores the cluster's own backups beside those of the volumes, and tries storage that is new.
-
-
-def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = None) -> Storage:
-    """Return the storage, by default with the cluster's credentials; raises RefusedError."""
-    keys = load_node_secrets(spec, host)
-    if not isinstance(keys, ServerSecrets):
-        raise RefusedError("only a server can open all of the storage: run it on one")
-    if not spec.backups.volumes.repository:
-        raise RefusedError(
-            "there is no storage to restore from: the spec has no backups.volumes.repository. "
-            "This lists the backups that the nodes keep: nodeagent backup"
-        )
-    files = credentials.files if credentials else ClusterRecords.read(spec, host).credentials
-    return _storage_for(spec, host, keys, files)
-
-
-def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
-    """Store a backup, and do the daily work on that repository; raises HostError.
-
-    The caller holds the cluster's claim, so no other server writes there meanwhile.
-    """
-    opened = open_storage(spec, host)
-    restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
-    prepare(host, restic)
-    stored = opened.read_cluster(is_complete=False).cluster
-    if not any(each.name == file.name for each in stored):
-        serial = 1 + max((each.serial for each in stored), default=0)
-        tags = storage.cluster_tags(manifest, file.stat().st_size, serial)
-        if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
-            raise HostError("run", "restic backup", f"it could not read {file}")
-
-    def find_expired() -> list[str]:
-        backups, every_s = opened.read_cluster().cluster, spec.backups.every_s
-        return expired_of_cluster(backups, records.lineage(host), every_s, now)
-
-    records, now = ClusterRecords.read(spec, host), host.clock.now()
-    maintenance = records.maintenance.continued_for(restic.address, now)
-    if volumes_schedule.is_maintenance_due(maintenance, now):
-        maintenance = maintain(host, restic, maintenance, find_expired)
-    if maintenance != records.maintenance:
-        key = records.keys.storage_maintenance
-        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
-
-
-def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str) -> None:
-    """Read and write at an address, with these credentials or the cluster's; raises HostError."""
-    volumes = replace(spec.backups.volumes, repository=address)
-    spec = replace(spec, backups=replace(spec.backups, volumes=volumes))
-    credentials = json_records.parse(Credentials, credentials_json)
-    restic = open_storage(spec, host, credentials).repository(CLUSTER_REPOSITORY)
-    if spec.rehearsal:
-        restic.try_reading()
-        return
-    prepare(host, restic)
-    restic.try_writing()

@@ -1,4 +1,8 @@
-"""When a node's volumes are due to be backed up, checked or restored; starts the job for that."""
+"""Decides when a node's volumes are due for a backup, a restore or maintenance, and starts the job.
+
+It also reads the files that the agent shares with the job: the node's secret, its grant, its
+report, and the list of blocked volumes.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,23 @@ class VolumeTask(NamedTuple):
 
     kind: Literal["download", "exchange", "discard", "refuse", "save", "back up", "maintain"]
     restore_id: str = ""
+
+
+@frozen_dataclass
+class Blocked:
+    """What has been done about one volume that awaits a restore."""
+
+    place: str = ""  # where its directory belongs; "": it has data here
+    has_link: bool = False  # False: that directory is missing anyway
+    is_created: bool = False  # the volume exists only for that
+    is_pending: bool = False  # the volume is about to be created and blocked
+
+
+@frozen_dataclass
+class BlockedVolumes:
+    """The content of paths.BLOCKED_VOLUMES."""
+
+    volumes: Mapping[str, Blocked]  # by name
 
 
 class VolumesTimer:
@@ -151,24 +172,7 @@ def _due_restore(
     return None
 
 
-# -- A node's own files about its volumes: its secret, its grant, its report, and what it blocks.
-
-
-@frozen_dataclass
-class Blocked:
-    """What has been done about one volume that awaits a restore."""
-
-    place: str = ""  # where its directory belongs; "": it has data here
-    has_link: bool = False  # False: that directory is missing anyway
-    is_created: bool = False  # the volume exists only for that
-    is_pending: bool = False  # the volume is about to be created and blocked
-
-
-@frozen_dataclass
-class BlockedVolumes:
-    """The content of paths.BLOCKED_VOLUMES."""
-
-    volumes: Mapping[str, Blocked]  # by name
+# -- The node's files
 
 
 def read_blocked(files: Files) -> Mapping[str, Blocked]:

@@ -1,7 +1,8 @@
-"""The step `volumes`: each node gets what it needs to back up its volumes, and reports on them.
+"""The step `volumes`: gives each node what it needs to back up its volumes, and reports on them.
 
-A node publishes its secret and its report, and keeps a copy of the grant with which the servers
-answer. The grants below and restores.py are the servers' part.
+A node publishes its secret and its report. The servers answer with a grant, which contains the name
+and the password of the node's repository and any restore to carry out, and the node keeps a copy of
+it. On servers, the step also applies the changes that restore_coordinator.py plans.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ def _done(
     return done("this node backs up its volumes", is_pending=is_pending)
 
 
-# -- A server's part: gives each node its grant, and records what the nodes report.
+# -- Grants
 
 
 def _grant_changes(

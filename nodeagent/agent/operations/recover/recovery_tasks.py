@@ -1,8 +1,8 @@
-"""The node's half of `nodeagent recover CLUSTER`: it surveys what is left, and carries out tasks.
+"""The node's part of `nodeagent recover CLUSTER`: surveys what is left, and carries out tasks.
 
-`laptop/recover/plan.py` decides which node gets which task. A task yields its changes one by one,
-and looks first whether they are still needed, so it can be killed after any of them and run again.
-Most changes are those of `recover.py`. The agent starts a Consul that a task has stopped.
+`laptop/recover/plan.py` decides which node receives which task. A task first checks whether it is
+still needed, and then yields its changes one by one, so it can be killed after any change and run
+again. If a task has stopped Consul, the agent starts it again.
 """
 
 from __future__ import annotations
@@ -40,7 +40,38 @@ from nodeagent.shared.records.recovery_records import (
 from nodeagent.spec.address import find_address, interface_with_address
 from nodeagent.spec.spec import NodeSpec
 
-# -- Surveys this node, and changes nothing.
+START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
+ANSWER_TIMEOUT_S = 120.0
+
+
+@frozen_dataclass
+class RewriteSwarmLog:
+    """Make a stopped Engine the only manager of its Swarm, at another address."""
+
+    directory: Path
+    endpoint: str
+
+    def __str__(self) -> str:
+        return f"make this node the Swarm's only manager, at {self.endpoint}"
+
+    def apply(self, host: Host) -> None:
+        host.engine_program.rewrite_swarm_log(self.directory, self.endpoint)
+
+
+@frozen_dataclass
+class RenewSwarmCertificate:
+    """Give a stopped manager a valid certificate, which the CA's key in its own log signs."""
+
+    directory: Path
+
+    def __str__(self) -> str:
+        return "renew this manager's expired certificate"
+
+    def apply(self, host: Host) -> None:
+        host.engine_program.renew_swarm_certificate(self.directory)
+
+
+# -- Survey
 
 
 def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
@@ -168,10 +199,7 @@ def _gossip_peers(host: Host) -> tuple[str, ...] | None:
     return None
 
 
-# -- Carries out a task.
-
-START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
-ANSWER_TIMEOUT_S = 120.0
+# -- Tasks
 
 
 def carry_out(
@@ -354,30 +382,3 @@ _ACTIONS: dict[Action, Callable[[_Node], Iterator[Change]]] = {
     "renew-token": _Node.renew_token,
     "redirect-gossip": _Node.redirect_gossip,
 }
-
-
-@frozen_dataclass
-class RewriteSwarmLog:
-    """Make a stopped Engine the only manager of its Swarm, at another address."""
-
-    directory: Path
-    endpoint: str
-
-    def __str__(self) -> str:
-        return f"make this node the Swarm's only manager, at {self.endpoint}"
-
-    def apply(self, host: Host) -> None:
-        host.engine_program.rewrite_swarm_log(self.directory, self.endpoint)
-
-
-@frozen_dataclass
-class RenewSwarmCertificate:
-    """Give a stopped manager a valid certificate, which the CA's key in its own log signs."""
-
-    directory: Path
-
-    def __str__(self) -> str:
-        return "renew this manager's expired certificate"
-
-    def apply(self, host: Host) -> None:
-        host.engine_program.renew_swarm_certificate(self.directory)
