@@ -12,8 +12,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.installer import failure_cause
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.shared.backups import storage
-from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE
+from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE, parse_variables
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec import document
@@ -36,7 +35,7 @@ def read_credentials(directory: ClusterDirectory) -> Credentials:
         hint = "give other names to those that restic does not need"
         raise SpecError((Problem(f"{directory.path}/{PREFIX}*", None, "", message, hint),))
     variables_file = str(directory.path / VARIABLES_FILE)
-    storage.parse_variables(files.get(VARIABLES_FILE, ""), variables_file)
+    parse_variables(files.get(VARIABLES_FILE, ""), variables_file)
     return Credentials(files)
 
 

@@ -24,8 +24,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact
 from nodeagent.laptop import restic_credentials
-from nodeagent.laptop.bootstrap import bootstrap as bootstrap_verb
-from nodeagent.laptop.bootstrap import preflight
+from nodeagent.laptop.bootstrap import bootstrap, preflight
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
@@ -42,15 +41,18 @@ from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
-from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, storage
-from nodeagent.shared.backups.choice import Chooser, Selection
+from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents
 from nodeagent.shared.backups.restore_source import RestoreSource, open_local_file
-from nodeagent.shared.backups.storage import Storage, StoredBackups
+from nodeagent.shared.backups.storage import (
+    ClusterBackup,
+    Storage,
+    StoredBackups,
+    repositories_named,
+    with_credentials,
+)
 from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec import cluster_secrets, spec
-from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Restore
-from nodeagent.spec.spec import Spec
 
 REHEARSAL_WARNING = (
     "This is a rehearsal: the new cluster contacts no node of {name}, and writes nothing to the "
@@ -95,7 +97,7 @@ class ClusterRestore:
     request: BootstrapRequest
     tools: BackupTools
     command: Sequence[str]  # what the owner has typed, without the selection
-    selection: Selection = Selection()
+    selection: choice.Selection = choice.Selection()
     file: Path | None = None  # the backup to take, in place of one from the storage
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
     installed: list[str] = field(default_factory=list)  # the packages that reading has needed
@@ -109,7 +111,7 @@ class ClusterRestore:
         self._inspect()
         opened = self._open_storage(self._address())
         stored = opened.read_cluster()
-        return opened.read_volumes(stored, storage.repositories_named(stored))
+        return opened.read_volumes(stored, repositories_named(stored))
 
     def run(self) -> int:
         """Choose the backups, say which, restore them, and return the exit code."""
@@ -120,8 +122,8 @@ class ClusterRestore:
         preflight.check_rehearsal(self.request.targets, facts, is_rehearsal=self.is_rehearsal)
         self._check_no_server_runs()
         begun = _begun_restore(facts)
-        recorded = Selection.parse(begun.at or "", begun.sources)
-        selection = recorded if self.selection == Selection() else self.selection
+        recorded = choice.Selection.parse(begun.at or "", begun.sources)
+        selection = recorded if self.selection == choice.Selection() else self.selection
         with contextlib.ExitStack() as stack:
             if given is None and begun.sha256 and selection == recorded:
                 given = self._open_file(stack.enter_context(self._from_servers(begun.sha256)))
@@ -140,8 +142,8 @@ class ClusterRestore:
             request = replace(self.request, source=source)
             if not request.is_plan:
                 self.confirm(f"Restore cluster {request.name} onto these machines?")
-                return bootstrap_verb.run(self.bootstrap, request)
-            bootstrap_verb.add_machines(self.bootstrap, request)
+                return bootstrap.run(self.bootstrap, request)
+            bootstrap.add_machines(self.bootstrap, request)
         ending = f"Only {', '.join(self.installed)} was installed. To restore, leave out --plan."
         self.bootstrap.say(ending if self.installed else PLAN_ENDING)
         return Exit.OK
@@ -209,17 +211,17 @@ class ClusterRestore:
         """Return the storage's address, from the directory or else from a backup; "" for none."""
         settings = self.directory.cluster_yaml().content or {}
         if "backups" not in settings and source is not None:
-            saved = spec.parse(source.backup.spec, "the backup's node.yaml", Spec)
+            saved = spec.parse(source.backup.spec, "the backup's node.yaml", spec.Spec)
             return saved.backups.volumes.repository or ""
         return self.directory.storage_address()
 
     @cached_property
-    def _keys(self) -> ServerSecrets:
+    def _keys(self) -> cluster_secrets.ServerSecrets:
         file = self.directory.secrets_file
         if not self.directory.files.exists(file):
             raise UsageError(f"nothing but {file} opens the backups: put your copy of it there")
         keys = cluster_secrets.load(file, "server", self.directory.files, self.bootstrap.pki)
-        assert isinstance(keys, ServerSecrets)
+        assert isinstance(keys, cluster_secrets.ServerSecrets)
         return keys
 
     def _open_storage(self, address: str) -> Storage:
@@ -236,7 +238,7 @@ class ClusterRestore:
         self.installed.extend(remote.install(packages_for(address)))
         if self.installed:
             self.bootstrap.say(f"{reader.name}: installed {', '.join(self.installed)} with apt")
-        restic = storage.with_credentials(address, credentials.files)
+        restic = with_credentials(address, credentials.files)
         restic = replace(restic, is_read_only=True, run_process=remote.run)
         return Storage(restic, self._keys, partial(contents.read, self.tools, key=key))
 
@@ -274,7 +276,7 @@ class ClusterRestore:
             f"  {shlex.join([*self.command, *self.selection.words])}"
         )
 
-    def _choose_cluster(self, stored: StoredBackups) -> storage.ClusterBackup:
+    def _choose_cluster(self, stored: StoredBackups) -> ClusterBackup:
         if not stored.cluster:
             lack = f"there is no backup of the cluster at {redact(self._address())}"
             causes = "; ".join([lack, *stored.problems])
@@ -307,7 +309,7 @@ class ClusterRestore:
         name = backup_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
         end = choice.end_for_volumes(stored, name, manifest.taken_at)
         own = [each for each in stored.cluster if each.lineage == manifest.lineage]
-        chooser = Chooser(
+        chooser = choice.Chooser(
             replace(stored, cluster=own), source.selection, now, known, backup.services, end
         )
         choices = [chooser.choose(restore) for restore in wanted]
@@ -336,5 +338,5 @@ def _begun_restore(facts: FactsByName) -> Restore:
     """Return the choice that an earlier run has written into a new server's spec, if any."""
     for name, each in facts.items():
         if each.role == "server":
-            return spec.parse(each.spec, f"the spec of {name}", Spec).restore
+            return spec.parse(each.spec, f"the spec of {name}", spec.Spec).restore
     return Restore()

@@ -16,13 +16,12 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.machine.model import MAX_OPS, Entry
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.disruption import FORCE_ADVICE, SharedStorage
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.volume_locations import Locations, find_problems
 
 
 def read_locations(
@@ -94,7 +93,7 @@ def describe_lost_volumes(
     cluster: RemoteCluster, locations: Locations, nodes: Collection[str], onto: str
 ) -> Iterator[str]:
     """Yield lines on the recorded volumes whose nodes are lost, and on other volumes of `nodes`."""
-    problems = volume_locations.find_problems(locations, str(cluster.directory.path))
+    problems = find_problems(locations, str(cluster.directory.path))
     lost = [problem for problem in problems if problem.kind == "lost"]
     for problem in lost:
         yield f"The {problem.message}." + " To restore its last backup:" * bool(problem.fix)

@@ -22,8 +22,13 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.backups import backup_volumes, holds
-from nodeagent.shared.backups.backup_volumes import is_single
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.backup_volumes import (
+    backed_up_mounts,
+    is_single,
+    is_source_of,
+    single_volumes,
+)
 from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts
 from nodeagent.shared.records.kv_keys import KvKeys, records_below
@@ -89,7 +94,7 @@ class Locations:
 
     def volumes_of(self, service: SwarmService) -> list[str]:
         """Return the volumes of a service that have one live copy in the cluster."""
-        return backup_volumes.single_volumes(service, self.shared)
+        return single_volumes(service, self.shared)
 
     @cached_property
     def users(self) -> dict[str, list[SwarmService]]:
@@ -145,7 +150,7 @@ class Locations:
 
     def strays_of(self, volume: str) -> list[SwarmNode]:
         """Return the nodes on which a copy of this volume is a stray, if they have one."""
-        if any(backup_volumes.is_source_of(source, volume) for source in self._sources_per_node):
+        if any(is_source_of(source, volume) for source in self._sources_per_node):
             return []
         if not self.is_recorded(volume) or self.is_being_restored(volume):
             return []
@@ -222,7 +227,7 @@ class Locations:
     def _sources_per_node(self) -> set[str]:
         """The mounts of global services and of replicas, which have a copy on each node."""
         services = [each for each in self.swarm.services if not is_single(each)]
-        return {m.source for each in services for m in backup_volumes.backed_up_mounts(each)}
+        return {m.source for each in services for m in backed_up_mounts(each)}
 
     @cached_property
     def _tasks_by_service(self) -> dict[str, list[SwarmTask]]:

@@ -25,7 +25,6 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.backups.backup_volumes import BINDS_LABEL, backed_up_mounts
 from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 from nodeagent.shared.reports.backup_list import table
@@ -133,7 +132,11 @@ class Move:
                 f"it is not recorded that one node has {' and '.join(sorted(names))}. A record "
                 "follows within a minute after a task has started on a volume"
             )
-        mounts = {m.source.rstrip("/"): m for each in services for m in backed_up_mounts(each)}
+        mounts = {
+            m.source.rstrip("/"): m
+            for each in services
+            for m in backup_volumes.backed_up_mounts(each)
+        }
         now = self.host.clock.now()
         return VolumeRestore(
             backup_volumes.new_id(now, self.node, sorted(names)),
@@ -265,7 +268,7 @@ def _check_movable(service: SwarmService, records: ClusterRecords, source: str) 
     movable = backup_volumes.single_volumes(service, shared)
     for mount in mounts:
         if mount.source.rstrip("/") not in movable:
-            fix = f"give the service the label {BINDS_LABEL}=true"
+            fix = f"give the service the label {backup_volumes.BINDS_LABEL}=true"
             fix = "it has a template in its name" if "{{" in mount.source else fix
             raise RefusedError(f"{mount.source} of {service.name} would stay behind: {fix}")
 

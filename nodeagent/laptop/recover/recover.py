@@ -20,18 +20,16 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import volumes
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.node import UNPACKED_RELEASE
-from nodeagent.laptop.push.plan import PLAN_ENDING, Release
+from nodeagent.laptop.push.plan import PLAN_ENDING, Release, desired_specs
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.recover.plan import Situation, Tasks
 from nodeagent.laptop.services import RemoteServices
-from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
-from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.node_state import NodeState, read_states, refuse_paused
 from nodeagent.laptop.status import ask_cluster_state
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op, short_hostname
@@ -45,8 +43,7 @@ from nodeagent.shared.records.recovery_records import (
     RecoveryTask,
     Survey,
 )
-from nodeagent.spec import address as spec_address
-from nodeagent.spec.address import IPV4
+from nodeagent.spec.address import IPV4, NoAddress, cluster_address
 
 ELECTION_TIMEOUT_S = 30.0  # the Swarm's managers begin one 10 to 20 s after their leader has gone
 TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to meet
@@ -204,9 +201,7 @@ class Recovery:
     def begin(cls, pusher: Pusher, find_release: Callable[[str], Release]) -> Recovery:
         """Log in to all machines. Raises for one that is paused, or answers and cannot be read."""
         states, silent = {}, {}
-        for machine, answer in node_state.read_states(
-            pusher.cluster, pusher.cluster.machines
-        ).items():
+        for machine, answer in read_states(pusher.cluster, pusher.cluster.machines).items():
             if isinstance(answer, (LoginError, HostKeyMismatch)):  # or it was rebuilt
                 silent[machine] = answer.cause
             elif isinstance(answer, HostError):
@@ -214,7 +209,7 @@ class Recovery:
             elif not answer.is_node:
                 silent[machine] = "the machine at its login is no node"
             else:
-                node_state.refuse_paused(pusher.cluster, machine, answer)
+                refuse_paused(pusher.cluster, machine, answer)
                 states[machine] = answer
         return cls(pusher, find_release, states, silent)
 
@@ -428,10 +423,10 @@ class Recovery:
             return survey.address
         directory = self.cluster.directory
         written = self.pusher.read_cluster_yaml(self.states)
-        desired = push_plan.desired_specs(directory, written, [machine])[machine]
+        desired = desired_specs(directory, written, [machine])[machine]
         try:
-            return spec_address.cluster_address(desired.address, survey.interfaces)
-        except spec_address.NoAddress as error:
+            return cluster_address(desired.address, survey.interfaces)
+        except NoAddress as error:
             own_yaml = directory.node_yaml(machine.name)
             file = own_yaml if "address" in own_yaml.dotted_keys else directory.cluster_yaml()
             raise RefusedError(

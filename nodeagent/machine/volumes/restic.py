@@ -31,7 +31,6 @@ from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.linux.apt import LOCK_TIMEOUT_S, TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.volumes import restic_process
-from nodeagent.machine.volumes.restic_process import Call, ResticOutcome
 
 COMMAND_TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat what this one has sent
 OPEN_TIMEOUT_S = 30  # since 0.17, restic retries each request for a quarter of an hour
@@ -110,7 +109,9 @@ class Restic:
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
     cache: Path | None = None
     is_read_only: bool = False
-    run_process: Callable[[Call, IO[bytes]], ResticOutcome] = restic_process.run
+    run_process: Callable[[restic_process.Call, IO[bytes]], restic_process.ResticOutcome] = (
+        restic_process.run
+    )
 
     # -- writing
 
@@ -259,7 +260,9 @@ class Restic:
             return code
         raise (NoRepository if _NO_REPOSITORY.search(cause) else CommandFailed)(name, code, cause)
 
-    def _prepare(self, arguments: Sequence[str], directory: Path, timeout_s: float) -> Call:
+    def _prepare(
+        self, arguments: Sequence[str], directory: Path, timeout_s: float
+    ) -> restic_process.Call:
         """Secrets are in no argument, which all can read."""
         files_directory = f"{paths.RESTIC_FILES_PREFIX}{secrets.token_hex(8)}"
         variables = {name: value.reveal() for name, value in self.variables.items()}
@@ -393,7 +396,7 @@ class RemoteRestic:
         pairs = [f"{program}={package}" for program, package in packages.items()]
         return self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S).split()
 
-    def run(self, call: Call, output: IO[bytes]) -> ResticOutcome:
+    def run(self, call: restic_process.Call, output: IO[bytes]) -> restic_process.ResticOutcome:
         """As `restic_process.run`; raises HostError. The secrets are in no argument."""
         script = inspect.getsource(restic_process) + _MAIN.format(call=json.dumps(call))
         with tempfile.TemporaryFile() as source:

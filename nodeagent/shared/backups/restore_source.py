@@ -10,7 +10,6 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.choice import Selection
-from nodeagent.shared.backups.contents import Backup
 from nodeagent.spec.cluster_secrets import ServerSecrets, load, parse
 
 
@@ -20,7 +19,7 @@ class RestoreSource:
 
     path: Path
     sha256: str
-    backup: Backup
+    backup: contents.Backup
     # For the new machines: the owner's secrets, or the backup's if those are newer.
     keys: ServerSecrets | None
     selection: Selection = Selection()  # of the volumes' backups
@@ -40,7 +39,7 @@ def open_local_file(
     return RestoreSource(path, tools.digest(path), backup, newer_keys(backup, keys, pki) or keys)
 
 
-def check_cluster(backup: Backup, cluster: str) -> None:
+def check_cluster(backup: contents.Backup, cluster: str) -> None:
     backup_cluster = backup.manifest.cluster
     if backup_cluster != cluster:
         raise RefusedError(
@@ -49,7 +48,9 @@ def check_cluster(backup: Backup, cluster: str) -> None:
         )
 
 
-def newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerSecrets | None:
+def newer_keys(
+    backup: contents.Backup, keys: ServerSecrets | None, pki: Pki
+) -> ServerSecrets | None:
     """Return the secrets in a backup if they were rotated after `keys`; else None."""
     if keys is None:
         return None

@@ -22,8 +22,7 @@ from typing import get_args
 from nodeagent.core.errors import HostError, Problem, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, address_below
-from nodeagent.shared.backups import backup_names
-from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password, taken_at
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.volume_records import BackupRole, Consistency, VolumeBackup
 from nodeagent.spec.cluster_secrets import ServerSecrets
@@ -204,7 +203,7 @@ class Storage:
             snapshots, unreadable = self.repository(CLUSTER_REPOSITORY).snapshots()
         except NoRepository:
             return StoredBackups()
-        backups = [_cluster_backup(each) for each in snapshots if backup_names.taken_at(each.name)]
+        backups = [_cluster_backup(each) for each in snapshots if taken_at(each.name)]
         backups.sort(key=lambda each: (each.serial, each.taken_at))
         problems = _unreadable(CLUSTER_REPOSITORY, unreadable)
         if not is_complete:

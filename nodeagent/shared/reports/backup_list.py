@@ -12,8 +12,11 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_duration, format_size
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.backups.backup_volumes import backed_up_mounts
+from nodeagent.shared.backups.backup_volumes import (
+    backed_up_mounts,
+    describe_missing,
+    missing_of_services,
+)
 from nodeagent.shared.backups.contents import OBJECT_KINDS, Backup
 from nodeagent.shared.records.backup_records import MissingVolume
 
@@ -94,7 +97,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
         yield f"{name}: {failure}"
     yield from listing.notes
     if listing.volumes or not listing.stored_volumes:
-        yield from filter(None, [backup_volumes.describe_missing(listing.volumes)])
+        yield from filter(None, [describe_missing(listing.volumes)])
 
 
 def volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
@@ -158,7 +161,7 @@ def describe_volumes(backup: Backup, services: Iterable[JsonObject]) -> Iterator
     ]
     if in_restic:
         yield f"volumes are in restic: {', '.join(dict.fromkeys(in_restic))}"
-    volumes = backup_volumes.missing_of_services(parsed, in_restic)
+    volumes = missing_of_services(parsed, in_restic)
     if volumes:
         consequence = "on new machines, these services start with empty volumes"
-        yield f"{backup_volumes.describe_missing(volumes)}; {consequence}"
+        yield f"{describe_missing(volumes)}; {consequence}"

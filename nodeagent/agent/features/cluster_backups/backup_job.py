@@ -18,8 +18,11 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.features.cluster_backups import retention, schedule
-from nodeagent.agent.features.volume_backups import cluster_records
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volume_backups.cluster_records import (
+    ClusterRecords,
+    SwarmLookup,
+    services_with_data,
+)
 from nodeagent.agent.steps import acls, swarm_mode
 from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths
@@ -32,9 +35,8 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.backups import backup_names, contents, holds
-from nodeagent.shared.backups.contents import Backup, BackupManifest
-from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
+    BEFORE_COMMAND,
     BackupClaim,
     BackupFailure,
     BackupIndex,
@@ -47,7 +49,6 @@ from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import Secrets
 from nodeagent.spec.keys import SEND_TO_RESTIC
 from nodeagent.spec.spec import NodeSpec
 
@@ -148,9 +149,7 @@ class BackupJob:
             files.remove_tree(USER_FILES)
         new = take_backup(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
-        failures = (
-            self._new_failure(backup_records.BEFORE_COMMAND, error_text) if error_text else {}
-        )
+        failures = self._new_failure(BEFORE_COMMAND, error_text) if error_text else {}
         # The storage lists it wherever else it is sent. The next backup is the next attempt.
         is_sent_elsewhere = self.spec.backups.send and self.spec.backups.volumes.repository
         command = SEND_TO_RESTIC if is_sent_elsewhere else None
@@ -293,7 +292,7 @@ def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
 # -- Taking one backup
 
 
-def load_node_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
+def load_node_secrets(spec: NodeSpec, host: Host) -> cluster_secrets.Secrets | None:
     """Return this node's secrets; None in a cluster without security."""
     if not spec.is_secured:
         return None
@@ -323,14 +322,18 @@ def take_backup(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) 
 
 
 def _collect_contents(
-    spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str, node_secrets: Secrets | None
-) -> Backup:
+    spec: NodeSpec,
+    host: Host,
+    tools: BackupTools,
+    backup_id: str,
+    node_secrets: cluster_secrets.Secrets | None,
+) -> contents.Backup:
     """Gather Consul's snapshot, the Swarm's state, the spec and the secrets; raises HostError."""
     engine, agent = host.engine.info(), host.consul.self()
     if engine is None or agent is None:
         raise HostError("take", "a backup", "Consul or the Docker Engine does not run here")
     is_native = not swarm_mode.decide(spec, host, engine).is_classic
-    manifest = BackupManifest(
+    manifest = contents.BackupManifest(
         id=backup_id,
         cluster=spec.cluster,
         taken_at=host.clock.now(),
@@ -343,7 +346,7 @@ def _collect_contents(
     records = ClusterRecords.read(spec, host)
     manifest = replace(manifest, lineage=records.lineage(host), restored_at=records.restored_at)
     if is_native and spec.backups.volumes.repository:
-        manifest = _with_repositories(manifest, records, cluster_records.SwarmLookup.read(host))
+        manifest = _with_repositories(manifest, records, SwarmLookup.read(host))
     snapshot = _consul_snapshot(host, tools)
     store = None
     listed: JsonObject = {}
@@ -352,7 +355,7 @@ def _collect_contents(
         manifest = replace(manifest, swarm_index=store.index, swarm_term=store.term)
     spec_text = host.files.read(paths.SPEC) or ""
     secrets_text = cluster_secrets.dump(node_secrets).reveal() if node_secrets else ""
-    return Backup(manifest, spec_text, secrets_text, snapshot, store, listed)
+    return contents.Backup(manifest, spec_text, secrets_text, snapshot, store, listed)
 
 
 def _consul_snapshot(host: Host, tools: BackupTools) -> bytes:
@@ -460,13 +463,13 @@ def _cluster_nodes(
 
 
 def _with_repositories(
-    manifest: BackupManifest, records: ClusterRecords, swarm: cluster_records.SwarmLookup
-) -> BackupManifest:
+    manifest: contents.BackupManifest, records: ClusterRecords, swarm: SwarmLookup
+) -> contents.BackupManifest:
     """Add where each node's volumes are backed up, and which services have their data on it."""
     nodes, locations = [], records.locations(swarm)
     for node in manifest.nodes:
         repository = records.repository_of(node.name)
-        services = cluster_records.services_with_data(swarm, locations, node.swarm_node_id)
+        services = services_with_data(swarm, locations, node.swarm_node_id)
         services = services if repository else ()
         nodes.append(replace(node, repository=repository, services_with_data=services))
     return replace(

@@ -43,12 +43,7 @@ from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.features import ports
 from nodeagent.agent.features.cluster_backups import backup_job
 from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
-from nodeagent.agent.features.volume_backups import (
-    awaited,
-    cluster_records,
-    repositories,
-    restore_coordinator,
-)
+from nodeagent.agent.features.volume_backups import awaited, repositories, restore_coordinator
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import json_records, paths, port_numbers
@@ -62,9 +57,8 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Op, SwarmInf
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds
-from nodeagent.shared.backups.choice import Chooser, Selection
-from nodeagent.shared.backups.contents import Backup
+from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds
+from nodeagent.shared.backups.choice import Chooser, Selection, end_for_volumes, ways_without
 from nodeagent.shared.backups.restore_source import check_cluster, newer_keys
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
@@ -126,7 +120,7 @@ class RestoreConsul:
     """Replace all of Consul's data by the backup's snapshot."""
 
     tools: BackupTools
-    backup: Backup
+    backup: contents.Backup
 
     def __str__(self) -> str:
         return "restore Consul's data"
@@ -178,7 +172,7 @@ class RestoreSwarm:
     """
 
     tools: BackupTools
-    backup: Backup
+    backup: contents.Backup
     address: str
     restores: tuple[VolumeRestore, ...] = ()  # of volumes, for which services have to wait
 
@@ -263,7 +257,7 @@ class Restorer:
     host: Host
     tools: BackupTools
     apply: Apply
-    _backup: tuple[str, Backup] | None = None  # with its SHA-256
+    _backup: tuple[str, contents.Backup] | None = None  # with its SHA-256
 
     def run(self, read_spec: Callable[[], NodeSpec]) -> None:
         """Run rounds until nothing is left to do or to wait for."""
@@ -326,7 +320,7 @@ class Restorer:
             return change(RestoreConsul(self.tools, backup))
         return self._plan_swarm_restore(spec, state, backup, restored)
 
-    def _open_backup(self, spec: NodeSpec, state: ClusterRestoreState) -> Backup:
+    def _open_backup(self, spec: NodeSpec, state: ClusterRestoreState) -> contents.Backup:
         """Return the backup that the spec names; raises RefusedError and HostError."""
         sha256 = spec.restore.sha256 or ""
         if self._backup is None or self._backup[0] != sha256:
@@ -343,7 +337,7 @@ class Restorer:
         self,
         spec: NodeSpec,
         state: ClusterRestoreState,
-        backup: Backup,
+        backup: contents.Backup,
         claim: BackupClaim,
         work: ClaimedWork,
     ) -> Plan:
@@ -384,7 +378,7 @@ class Restorer:
         self,
         spec: NodeSpec,
         state: ClusterRestoreState,
-        backup: Backup,
+        backup: contents.Backup,
         restored: RestoreRecord | None,
     ) -> Plan:
         """Plan all that comes after Consul's snapshot, and before the first node may join."""
@@ -463,7 +457,7 @@ class Restorer:
         return done("nodes are missing", is_pending=True)
 
 
-def _former_nodes(spec: NodeSpec, backup: Backup) -> tuple[FormerNode, ...]:
+def _former_nodes(spec: NodeSpec, backup: contents.Backup) -> tuple[FormerNode, ...]:
     """Return the nodes of a backup; in a rehearsal, without their addresses."""
     nodes = backup.manifest.nodes
     return tuple(replace(node, address="") for node in nodes) if spec.rehearsal else nodes
@@ -482,7 +476,7 @@ def _forget_tunnels(spec: NodeSpec, records: ClusterRecords) -> Iterator[Change]
 
 
 def _await_volumes(
-    spec: NodeSpec, records: ClusterRecords, backup: Backup, now: float
+    spec: NodeSpec, records: ClusterRecords, backup: contents.Backup, now: float
 ) -> Iterator[Change]:
     """Yield the records of the volumes to restore, in place of what the former nodes had written.
 
@@ -498,12 +492,12 @@ def _await_volumes(
     restores = backup_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
     for restore in restores:
         yield from records.write_restore(restore, "record which volumes are to be restored")
-    yield from restore_coordinator.publish_awaited(
-        records, restores, cluster_records.SwarmLookup((), (), ())
-    )
+    yield from restore_coordinator.publish_awaited(records, restores, SwarmLookup((), (), ()))
 
 
-def _stale_catalogue_nodes(spec: NodeSpec, state: ClusterRestoreState, backup: Backup) -> list[str]:
+def _stale_catalogue_nodes(
+    spec: NodeSpec, state: ClusterRestoreState, backup: contents.Backup
+) -> list[str]:
     """Return the nodes to deregister from Consul's catalogue.
 
     Those are the former servers, and the former nodes whose name a new machine has. In a rehearsal
@@ -554,7 +548,7 @@ def _remove_former_managers(state: ClusterRestoreState, swarm: SwarmInfo) -> lis
 
 def _open_on_server(
     spec: NodeSpec, host: Host, tools: BackupTools, servers: Sequence[str]
-) -> Backup:
+) -> contents.Backup:
     """Get and open the backup that the spec names. Raises RefusedError, and HostError."""
     sha256 = spec.restore.sha256 or ""
     path = paths.RESTORE_FILES / sha256
@@ -584,7 +578,7 @@ def _fetch_backup(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]
         host.web.fetch(spec.restore.archive, path, path.name, lambda: None)
 
 
-def _check_compatibility(spec: NodeSpec, host: Host, backup: Backup) -> None:
+def _check_compatibility(spec: NodeSpec, host: Host, backup: contents.Backup) -> None:
     """Refuse a Consul older than the backup's, which would crash, and the other kind of Swarm."""
     agent = host.consul.self()
     if agent is None:
@@ -666,7 +660,7 @@ def _chooser(
         host.clock.now(),
         records.repository_names,
         swarm.by_name,
-        choice.end_for_volumes(stored, name, restored.taken_at),
+        end_for_volumes(stored, name, restored.taken_at),
     )
 
 
@@ -678,7 +672,7 @@ def _with_backups(restore: VolumeRestore, chooser: Chooser) -> VolumeRestore:
         return replace(restore, error=safe_line(str(error)))
     if chosen.missing:
         lack = f"there is no backup of {' and '.join(chosen.missing)} from that time"
-        _, options = next(choice.ways_without(chosen, chooser.selection))
+        _, options = next(ways_without(chosen, chooser.selection))
         return replace(restore, is_automatic=False, error=lack, fix=(restore.services[0], *options))
     if chosen.doubts:
         return replace(restore, is_automatic=False, error=safe_line(chosen.doubts[0].reason))

@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from nodeagent.agent.features.cluster_backups import schedule
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
-from nodeagent.agent.features.cluster_backups.schedule import summarise
+from nodeagent.agent.features.cluster_backups.schedule import current_state, summarise
 from nodeagent.agent.features.volume_backups import backup_command
 from nodeagent.agent.features.volume_backups.cluster_records import (
     backed_up_volumes,
@@ -30,7 +29,7 @@ def read_stored_backups(job: BackupJob) -> BackupListing:
     message = "Consul does not answer, so these are only this node's"
     with contextlib.suppress(HostError):
         index = job.read_index()
-        state = schedule.current_state(job.spec.backups, index, job.host.files, now)
+        state = current_state(job.spec.backups, index, job.host.files, now)
         summary = replace(summarise(job.spec, index, None, state), error="")
         message = status_message.message(summary, now)
     local_names = backup_names.backup_names(job.host.files.names(paths.BACKUPS))

@@ -21,7 +21,6 @@ from nodeagent.agent.steps import quorum
 from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import Seconds
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import Redactor
 from nodeagent.machine.model import ABSENT, Entry, Op
@@ -63,9 +62,9 @@ BACKUP = StartTransientUnit(
 class BackupState:
     """The content of paths.BACKUP_STATE. Times are in s since 1970, and 0 where there is none."""
 
-    waiting_since: Seconds  # for the cluster's first backup
+    waiting_since: json_records.Seconds  # for the cluster's first backup
     max_bytes: int  # the size limit that is in force
-    lowered_at: Seconds  # since when the spec has had a smaller one
+    lowered_at: json_records.Seconds  # since when the spec has had a smaller one
 
 
 class BackupTimer:

@@ -12,8 +12,7 @@ from pathlib import Path
 
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.features.volume_backups import schedule
-from nodeagent.agent.features.volume_backups.schedule import Blocked
+from nodeagent.agent.features.volume_backups.schedule import Blocked, blocked_names, read_blocked
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT
@@ -44,7 +43,7 @@ class AwaitedState:
 
 
 def observe(spec: NodeSpec, host: Host) -> AwaitedState:
-    handled = schedule.read_blocked(host.files)
+    handled = read_blocked(host.files)
     published = None
     if spec.backups.volumes.repository:
         key = KvKeys(spec.key_prefix).awaited_volumes
@@ -59,7 +58,7 @@ def observe(spec: NodeSpec, host: Host) -> AwaitedState:
     return AwaitedState(
         _awaited_here(published or AwaitedVolumes(), host, node_id),
         handled,
-        schedule.blocked_names(host.files),
+        blocked_names(host.files),
         is_intact=all(place.name in host.files.names(place.parent) for place in places)
         and not any(each.is_pending for each in handled.values()),
         is_in_swarm=bool(node_id),

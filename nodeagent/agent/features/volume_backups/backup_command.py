@@ -13,12 +13,11 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.volume_locations import Locations, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 0.5
@@ -54,7 +53,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
             notes += holds.describe(services, nodes, records.restores, holds.directory_name(spec))
             locations = read_locations(spec, host, records.entries)
             volumes = list(_by_record(volumes, locations))
-            for problem in volume_locations.find_problems(locations, holds.directory_name(spec)):
+            for problem in find_problems(locations, holds.directory_name(spec)):
                 notes += [problem.message, *(f"  {fix}" for fix in problem.fix)]
     for name, each in reports.items():
         if each.failures(name):

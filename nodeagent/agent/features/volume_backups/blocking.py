@@ -16,9 +16,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.features.volume_backups import schedule
 from nodeagent.agent.features.volume_backups.local_volumes import users
-from nodeagent.agent.features.volume_backups.schedule import Blocked, BlockedVolumes
+from nodeagent.agent.features.volume_backups.schedule import Blocked, BlockedVolumes, read_blocked
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
@@ -39,7 +38,7 @@ LOCK_TIMEOUT_S = 600.0
 def update_blocks(host: Host, engine: VolumeEngine, awaited: Sequence[AwaitedVolume]) -> None:
     """Block these volumes, and release all others; raises HostError."""
     with exchange_lock(host):
-        handled = dict(schedule.read_blocked(host.files))
+        handled = dict(read_blocked(host.files))
 
         def save() -> None:
             text = json_records.dump(BlockedVolumes(handled))

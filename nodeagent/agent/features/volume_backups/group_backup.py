@@ -24,10 +24,8 @@ from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
-from nodeagent.machine.volumes.directories import ChangedFile
 from nodeagent.machine.volumes.restic import BackupResult, Restic
-from nodeagent.shared.backups import storage
-from nodeagent.shared.backups.storage import CONSISTENT, DUMP
+from nodeagent.shared.backups.storage import CONSISTENT, DUMP, volume_tags
 from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 
 QUIET_S = 60.0  # volumes without a change for so long are first tried without a copy
@@ -153,7 +151,7 @@ class GroupBackup:
                 consistency=consistency,
                 stored_with=tuple(other for other in paths if other != name),
             )
-            tags, parent_id = storage.volume_tags(backup), self.parent_ids.get(name, "")
+            tags, parent_id = volume_tags(backup), self.parent_ids.get(name, "")
             results[name], was_read = self.restic.back_up(path, node, now, tags, parent_id)
             is_whole &= was_read
         return Stored(now, results, consistency, is_whole)
@@ -290,7 +288,7 @@ def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
 
 def _changes_while_copying(
     sources: Mapping[str, Path], since: float
-) -> dict[str, frozenset[ChangedFile]]:
+) -> dict[str, frozenset[directories.ChangedFile]]:
     """Return the changed files of those volumes that have any."""
     found = {name: directories.changes_since(source, since) for name, source in sources.items()}
     return {name: files for name, files in found.items() if files}

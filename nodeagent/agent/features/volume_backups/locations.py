@@ -17,8 +17,7 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.steps import acting_server
-from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -26,7 +25,6 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
@@ -38,7 +36,7 @@ from nodeagent.shared.records.volume_records import (
     location_label,
 )
 from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import DataProblem, Locations
+from nodeagent.shared.volume_locations import DataProblem, Locations, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 SUMMARY = "this node has reported its volumes"
@@ -62,7 +60,7 @@ def observe(spec: NodeSpec, host: Host) -> LocationsState:
     state = LocationsState(node, None, published)
     with contextlib.suppress(HostError):  # a volume plugin may hang
         state = replace(state, volumes=_own_volumes(host))
-    cluster = acting_server.observe_on_drain_server(spec, host)
+    cluster = observe_on_drain_server(spec, host)
     if cluster is None:
         return state
     return replace(state, cluster=(cluster, read_locations(spec, host, cluster.entries)))
@@ -100,7 +98,7 @@ def diff(spec: NodeSpec, state: LocationsState) -> Plan:
     cluster, locations = state.cluster
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
-    problems = volume_locations.find_problems(locations, holds.directory_name(spec))
+    problems = find_problems(locations, holds.directory_name(spec))
     if notice := _notice(problems):
         return done(notice, notice=notice)
     return done(SUMMARY)

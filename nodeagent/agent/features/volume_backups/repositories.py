@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nodeagent.agent.features.cluster_backups import retention
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
-from nodeagent.agent.features.volume_backups import schedule as volumes_schedule
+from nodeagent.agent.features.volume_backups import schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed, HostError, RefusedError
@@ -25,9 +25,9 @@ from nodeagent.machine.linux.apt import Apt
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import NoRepository, Restic, packages_for
-from nodeagent.shared.backups import choice, contents, storage
+from nodeagent.shared.backups import choice, contents
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.backups.storage import ClusterBackup, Storage
+from nodeagent.shared.backups.storage import ClusterBackup, Storage, cluster_tags, with_credentials
 from nodeagent.shared.records.volume_records import (
     Credentials,
     RepositoryMaintenance,
@@ -54,7 +54,7 @@ def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic
     """Install what is missing, and return the storage. Each use of restic begins here."""
     address = spec.backups.volumes.repository or ""
     Apt(host.clock).install_missing({**packages_for(address), "rsync": "rsync"})
-    restic = storage.with_credentials(address, credentials)
+    restic = with_credentials(address, credentials)
     return replace(restic, cache=paths.RESTIC_CACHE, is_read_only=spec.rehearsal)
 
 
@@ -137,7 +137,7 @@ def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
     stored = opened.read_cluster(is_complete=False).cluster
     if not any(each.name == file.name for each in stored):
         serial = 1 + max((each.serial for each in stored), default=0)
-        tags = storage.cluster_tags(manifest, file.stat().st_size, serial)
+        tags = cluster_tags(manifest, file.stat().st_size, serial)
         if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
             raise HostError("run", "restic backup", f"it could not read {file}")
 
@@ -147,7 +147,7 @@ def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
 
     records, now = ClusterRecords.read(spec, host), host.clock.now()
     maintenance = records.maintenance.continued_for(restic.address, now)
-    if volumes_schedule.is_maintenance_due(maintenance, now):
+    if schedule.is_maintenance_due(maintenance, now):
         maintenance = maintain(host, restic, maintenance, find_expired)
     if maintenance != records.maintenance:
         key = records.keys.storage_maintenance

@@ -30,7 +30,6 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.volume_records import (
@@ -84,7 +83,7 @@ def _await_lost_volumes(
         for service in backup_volumes.users(swarm.by_name, [volume.name]):
             running_on = {task.node_id for task in swarm.running_tasks(service)}
             others = {each.id for each in swarm.nodes_of(service) if each.id in running_on}
-            if not (is_single(service) and others):
+            if not (backup_volumes.is_single(service) and others):
                 names = backup_volumes.active_names([repository], repository.name)
                 shared = records.shared_storage(repository.node)
                 restore = VolumeRestore(
@@ -307,7 +306,9 @@ def allowed_nodes(
     """Return the ids of the nodes on which a service may run, while these restores hold it."""
     allowed = {id_ for restore in own for id_ in restore.other_nodes.get(service.name, ())}
     stopping = [each for each in own if _stops_services(each, records)]
-    if is_single(service) and (stopping or any(each.state == "done" for each in own)):
+    if backup_volumes.is_single(service) and (
+        stopping or any(each.state == "done" for each in own)
+    ):
         allowed = set()
     # The replicas of a service would all go to the first node that has the label.
     may_start = service.is_global or not any(restore.is_unfinished for restore in own)

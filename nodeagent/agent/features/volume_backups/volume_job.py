@@ -10,12 +10,19 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import blocking, local_volumes, repositories, schedule
+from nodeagent.agent.features.volume_backups import blocking, local_volumes, repositories
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup
-from nodeagent.agent.features.volume_backups.local_volumes import Labels, VolumeGroup
 from nodeagent.agent.features.volume_backups.replace_volumes import DamagedBackup, NodeRestore
-from nodeagent.agent.features.volume_backups.repositories import MAX_ERROR_CHARACTERS
-from nodeagent.agent.features.volume_backups.schedule import VolumeTask
+from nodeagent.agent.features.volume_backups.schedule import (
+    VolumeTask,
+    awaits_servers,
+    due_task,
+    is_maintenance_due,
+    published_text,
+    read_grant,
+    read_report,
+    settings_digest,
+)
 from nodeagent.agent.features.volume_backups.set_aside import NodeSave
 from nodeagent.agent.steps.disruption import own_shared_storage
 from nodeagent.core import json_records, paths
@@ -58,16 +65,16 @@ class VolumeJob:
     report: VolumeReport = field(init=False)
 
     def __post_init__(self) -> None:
-        self.report = schedule.read_report(self.host.files)
+        self.report = read_report(self.host.files)
 
     def run_due_tasks(self) -> None:
         """Restore and back up until nothing is due. Failures go into the report."""
         files = self.host.files
-        while not files.exists(paths.PAUSED) and (grant := schedule.read_grant(files)):
+        while not files.exists(paths.PAUSED) and (grant := read_grant(files)):
             now = self.host.clock.now()
-            task = schedule.due_task(self.spec, grant, self.report, now)
+            task = due_task(self.spec, grant, self.report, now)
             if task is None:
-                if not schedule.awaits_servers(grant, self.report, now):
+                if not awaits_servers(grant, self.report, now):
                     return
                 self.host.clock.wait(POLL_S)  # starting this job again would add to the downtime
             elif task.kind == "save":
@@ -84,7 +91,7 @@ class VolumeJob:
             started_at=self.host.clock.now(),
             is_running=True,
             attempts=self.report.attempts + 1,
-            settings=schedule.settings_digest(self.spec, grant),
+            settings=settings_digest(self.spec, grant),
             requested_at=grant.requested_at,
         )
         try:
@@ -135,7 +142,7 @@ class VolumeJob:
         restic: Restic,
         names: tuple[str, ...],
         volumes: Mapping[str, Volume],
-        labels: Labels,
+        labels: local_volumes.Labels,
         earlier: Sequence[VolumeBackup],
     ) -> None:
         """The containers are listed again, since the groups before may have taken hours."""
@@ -146,7 +153,9 @@ class VolumeJob:
         ]
         sources = {name: _directory(name, volumes) for name in names}
         backup = self._group_backup(restic, sources, earlier)
-        dump_commands = local_volumes.dump_commands(VolumeGroup(names, tuple(writers)), labels)
+        dump_commands = local_volumes.dump_commands(
+            local_volumes.VolumeGroup(names, tuple(writers)), labels
+        )
         created = {(name, each.created) for name, each in backup.described.items()}
         is_first = created.isdisjoint((each.volume, each.created) for each in earlier)
         if is_first and any(each.is_restored for each in backup.described.values()):
@@ -160,8 +169,8 @@ class VolumeJob:
                 size=result.size,
                 consistency=stored.consistency,
                 paused_s=round(stored.paused_s, 2),
-                remark=shorten(stored.remark, MAX_ERROR_CHARACTERS),
-                dump_error=safe_line(stored.dump_error, MAX_ERROR_CHARACTERS),
+                remark=shorten(stored.remark, repositories.MAX_ERROR_CHARACTERS),
+                dump_error=safe_line(stored.dump_error, repositories.MAX_ERROR_CHARACTERS),
             )
 
     def _group_backup(
@@ -209,7 +218,7 @@ class VolumeJob:
             self._update(maintenance=replace(last, at=now, error=_describe(error)))
             return
         last = last.continued_for(restic.address, now)
-        if schedule.is_maintenance_due(last, now):
+        if is_maintenance_due(last, now):
             self._update(maintenance=replace(last, at=now))  # it may be killed for its memory
             find_expired = functools.partial(self._expired, restic, grant)
             last = repositories.maintain(self.host, restic, last, find_expired)
@@ -239,7 +248,7 @@ class VolumeJob:
             if task.kind == "exchange":
                 self._exchange(restore)
         except HostError as error:
-            settings = schedule.settings_digest(self.spec, grant)
+            settings = settings_digest(self.spec, grant)
             is_damaged = isinstance(error, DamagedBackup)
             with contextlib.suppress(HostError):
                 restore.discard()
@@ -323,7 +332,7 @@ class VolumeJob:
         files.write(paths.VOLUMES_REPORT, json_records.dump(self.report), 0o600)
         key = KvKeys(self.spec.key_prefix).node_volumes(self.host.network.hostname())
         with contextlib.suppress(HostError):
-            self.host.consul.transact(Op("set", key, schedule.published_text(self.host)))
+            self.host.consul.transact(Op("set", key, published_text(self.host)))
 
 
 def _is_blocked(name: str, volumes: Mapping[str, Volume]) -> bool:
@@ -340,4 +349,4 @@ def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:
 
 
 def _describe(error: HostError) -> str:
-    return shorten(str(error), MAX_ERROR_CHARACTERS)
+    return shorten(str(error), repositories.MAX_ERROR_CHARACTERS)

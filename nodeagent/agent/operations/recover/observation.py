@@ -12,8 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from nodeagent.agent.steps import swarm_mode as steps_swarm_mode
-from nodeagent.agent.steps import voters
+from nodeagent.agent.steps import swarm_mode, voters
 from nodeagent.agent.steps.consul_config import CONTAINER
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
@@ -98,12 +97,12 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
     state = RecoveryState(address, raft, leader)
     state = _observe_servers(host, state, raft)
-    swarm_mode = steps_swarm_mode.decide(spec, host)
+    mode = swarm_mode.decide(spec, host)
     state = replace(
         state,
-        is_native=not swarm_mode.is_classic,
+        is_native=not mode.is_classic,
         copies=host.files.names(copies_directory),
-        swarm_directory=steps_swarm_mode.data_root(host) / "swarm",
+        swarm_directory=swarm_mode.data_root(host) / "swarm",
     )
     if leader:
         return _observe_with_leader(spec, host, state)

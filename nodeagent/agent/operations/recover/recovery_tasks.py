@@ -16,9 +16,23 @@ from nodeagent.agent.converge.changes import KEEP_MODE, Change, RemoveFile, Star
 from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
-from nodeagent.agent.operations.recover import observation, recovery_changes
-from nodeagent.agent.operations.recover.observation import without_port
-from nodeagent.agent.operations.recover.recovery_changes import CopyData, MoveDataAway, StopEngine
+from nodeagent.agent.operations.recover.observation import (
+    observe_swarm,
+    recorded_swarm_id,
+    wait_for_answer_or_database_error,
+    without_port,
+)
+from nodeagent.agent.operations.recover.recovery_changes import (
+    CopyData,
+    ForgetServer,
+    MakeOnlyVoter,
+    MoveDataAway,
+    SetConsulBootstrap,
+    StopEngine,
+    force_new_swarm_cluster,
+    new_copies_directory,
+    stop_consul,
+)
 from nodeagent.agent.steps import acls, quorum, surviving_worker, swarm_mode, voters
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
@@ -94,7 +108,7 @@ def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
 def _survey_consul(spec: NodeSpec, host: Host) -> ConsulSurvey:
     if not spec.is_server:
         return ConsulSurvey(uses_own_token=spec.is_secured and quorum.uses_own_token(spec, host))
-    damage = observation.wait_for_answer_or_database_error(spec, host)
+    damage = wait_for_answer_or_database_error(spec, host)
     if host.consul.self() is None:
         return ConsulSurvey(damage=damage)
     raft = voters.with_peer_names(host.consul.raft(), host.consul.members(), host.files)
@@ -106,7 +120,7 @@ def _survey_consul(spec: NodeSpec, host: Host) -> ConsulSurvey:
     )
     if not found.has_leader or (spec.is_secured and not host.consul.knows_token()):
         return found
-    found = replace(found, swarm_id=observation.recorded_swarm_id(spec, host))
+    found = replace(found, swarm_id=recorded_swarm_id(spec, host))
     if not spec.is_secured:
         return found
     holders = map(acls.node_token_holder, host.consul.tokens().values())
@@ -179,7 +193,7 @@ def _has_swarm_leader(host: Host) -> bool:
     """
     if not host.systemd.unit(paths.ENGINE_UNIT).is_active:
         return False
-    swarm = observation.observe_swarm(host)
+    swarm = observe_swarm(host)
     if swarm is None or not swarm.is_manager or swarm.state != "active" or swarm.error:
         return False
     members = [node for node in host.engine.swarm_nodes() if node.is_raft_member]
@@ -212,7 +226,7 @@ def carry_out(
     refuse_if_paused(host.files)
     with between_rounds(host):
         for _ in polling.attempts(host.clock, interval_s=1, timeout_s=ANSWER_TIMEOUT_S):
-            node = _Node(spec, host, task, recovery_changes.new_copies_directory(host.clock.now()))
+            node = _Node(spec, host, task, new_copies_directory(host.clock.now()))
             try:
                 for change in _ACTIONS[task.action](node):
                     say(str(change))
@@ -238,10 +252,10 @@ class _Node:
         if _has_consul_leader(self.host):
             return
         node_id = (self.host.files.read(paths.CONSUL_NODE_ID) or "").strip()
-        yield recovery_changes.stop_consul(self.spec)
+        yield stop_consul(self.spec)
         yield CopyData(paths.CONSUL_DATA, self.copies / "consul")
         name = self.host.network.hostname()
-        yield recovery_changes.MakeOnlyVoter(RaftPeer(node_id, name, self.task.address))
+        yield MakeOnlyVoter(RaftPeer(node_id, name, self.task.address))
 
     def follow_consul(self) -> Iterator[Change]:
         """Have Consul get its data from another server."""
@@ -254,8 +268,8 @@ class _Node:
     def _replace_consuls_data(self, bootstrap_expect: int | None) -> Iterator[Change]:
         if _has_consul_leader(self.host):
             return
-        yield recovery_changes.stop_consul(self.spec)
-        yield recovery_changes.SetConsulBootstrap(bootstrap_expect)
+        yield stop_consul(self.spec)
+        yield SetConsulBootstrap(bootstrap_expect)
         if self.host.files.exists(paths.CONSUL_DATA / "raft"):
             yield MoveDataAway(paths.CONSUL_DATA / "raft", self.copies / "raft")
 
@@ -277,10 +291,10 @@ class _Node:
             return
         yield StartUnit(paths.ENGINE_UNIT)
         for _ in polling.attempts(self.host.clock, interval_s=1, timeout_s=START_TIMEOUT_S):
-            swarm = observation.observe_swarm(self.host)
+            swarm = observe_swarm(self.host)
             if swarm is not None and swarm.is_manager:
                 break
-        yield from recovery_changes.force_new_swarm_cluster(address)
+        yield from force_new_swarm_cluster(address)
 
     def follow_swarm(self) -> Iterator[Change]:
         """Have the Engine turn to another manager, and stay the node that it is.
@@ -349,7 +363,7 @@ class _Node:
                     yield ChangeSwarmNode(node.id, f"demote the former {node.name}", role="worker")
                     yield RemoveSwarmNode(node.id, node.name)
         for name in self.task.servers:
-            yield recovery_changes.ForgetServer(name, self.spec)
+            yield ForgetServer(name, self.spec)
 
     def renew_token(self) -> Iterator[Change]:
         yield RemoveFile(paths.NODE_TOKEN)

@@ -14,14 +14,20 @@ from dataclasses import field, replace
 from functools import cached_property
 
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
-from nodeagent.agent.features.volume_backups import cluster_records, repositories, schedule
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
-from nodeagent.agent.operations.restore import pins, volume_plan, waiting
+from nodeagent.agent.features.volume_backups import repositories, schedule
+from nodeagent.agent.features.volume_backups.cluster_records import (
+    ClusterRecords,
+    SwarmLookup,
+    read_if_possible,
+)
+from nodeagent.agent.operations.restore import pins, waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
     RestoreSubject,
     VolumePlanner,
+    refuse_if_set_aside,
+    undo_command,
 )
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import json_records, paths
@@ -33,11 +39,9 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds, storage
-from nodeagent.shared.backups.backup_volumes import backed_up_mounts
-from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice
-from nodeagent.shared.backups.contents import Backup
-from nodeagent.shared.backups.storage import Storage, StoredBackups
+from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds
+from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, option_lines
+from nodeagent.shared.backups.storage import Storage, StoredBackups, repositories_named
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
 from nodeagent.shared.reports import backup_list, restore_list
@@ -46,12 +50,12 @@ from nodeagent.spec.spec import NodeSpec
 
 def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBackups:
     """Return what the storage has, or what it has of the request's subject. It needs no quorum."""
-    records = cluster_records.read_if_possible(spec, host)
+    records = read_if_possible(spec, host)
     grant = schedule.read_grant(host.files)
     credentials = Credentials(records.credentials or (grant.credentials if grant else {}))
     opened = repositories.open_storage(spec, host, credentials)
     stored = opened.read_cluster(is_complete=not request.name)
-    names = storage.repositories_named(stored) | records.repository_names
+    names = repositories_named(stored) | records.repository_names
     if not request.name:
         return opened.read_volumes(stored, names)
     stored = opened.read_volumes(replace(stored, cluster=()), names)
@@ -81,7 +85,9 @@ class RestoreOperation:
     request: RestoreRequest
     say: Callable[[str], None]
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
-    given_backup: Backup | None = field(default=None, repr=False)  # objects come only from this
+    given_backup: contents.Backup | None = field(
+        default=None, repr=False
+    )  # objects come only from this
 
     def run(self) -> None:
         if not self.spec.is_server:
@@ -156,7 +162,7 @@ class RestoreOperation:
         for each in finished:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
-                self.say(f"  {shlex.join(volume_plan.undo_command(each, planner))}")
+                self.say(f"  {shlex.join(undo_command(each, planner))}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
 
@@ -212,10 +218,12 @@ class RestoreOperation:
             former = swarm.by_name.get(old) or next(saved, None)
             if former is None:
                 raise RefusedError(self._why_not_found())
-            sources = {mount.target: mount.source for mount in backed_up_mounts(former)}
+            sources = {
+                mount.target: mount.source for mount in backup_volumes.backed_up_mounts(former)
+            }
             names = {
                 mount.source: sources[mount.target]
-                for mount in backed_up_mounts(users[0])
+                for mount in backup_volumes.backed_up_mounts(users[0])
                 if mount.target in sources
             }
         else:
@@ -268,11 +276,11 @@ class RestoreOperation:
     ) -> StoredBackups:
         volumes = {volume.stored_name for each in wanted or () for volume in each.volumes}
         stored = replace(self._cluster_backups, problems=())
-        names = storage.repositories_named(stored) | records.repository_names
+        names = repositories_named(stored) | records.repository_names
         names |= {source.partition(":")[0] for source in self.request.selection.sources}
         return self._storage.read_volumes(stored, names, lambda name: not wanted or name in volumes)
 
-    def _backups(self) -> Iterator[Backup]:
+    def _backups(self) -> Iterator[contents.Backup]:
         """Yield the cluster's backups that can be opened, the best first.
 
         That is the newest up to --at. Those on this node need no storage, so without a time they
@@ -293,13 +301,13 @@ class RestoreOperation:
         if selection.is_exact:
             yield from self._opened([name for name in names if _time_of(name) > end])
 
-    def _local_backups(self) -> Iterator[Backup]:
+    def _local_backups(self) -> Iterator[contents.Backup]:
         """Yield the backups on this node, the newest first, but for those dated in the future."""
         end = self.host.clock.now() + CLOCK_TOLERANCE_S
         local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         return self._opened([name for name in local[::-1] if _time_of(name) <= end])
 
-    def _opened(self, names: Sequence[str]) -> Iterator[Backup]:
+    def _opened(self, names: Sequence[str]) -> Iterator[contents.Backup]:
         """Yield these backups, but for those that another cluster has sent, such as a rehearsal."""
         key = contents.encryption_key(load_node_secrets(self.spec, self.host), self.host.pki)
         for name in names:
@@ -313,7 +321,7 @@ class RestoreOperation:
                 if self._is_own(backup):
                     yield backup
 
-    def _is_own(self, backup: Backup) -> bool:
+    def _is_own(self, backup: contents.Backup) -> bool:
         records, manifest = ClusterRecords.read(self.spec, self.host), backup.manifest
         if records.restored and manifest.taken_at <= records.restored.taken_at:
             return True
@@ -367,7 +375,7 @@ class RestoreOperation:
         for line in restore_list.plan_lines(restores):
             self.say(line)
         for each in choices:
-            for line in choice.option_lines(each.skipped, self.request.command):
+            for line in option_lines(each.skipped, self.request.command):
                 self.say(line)
         if running := sorted({name for each in restores for name in each.services} - set(missing)):
             self.say(f"Once all is downloaded, the tasks of {', '.join(running)} are replaced.")
@@ -410,7 +418,7 @@ class RestoreOperation:
             if each.state != "ended" and (names & set(each.services) or volumes & set(each.names))
         ]
         for each in own:
-            volume_plan.refuse_if_set_aside(each, records, self.request.directory)
+            refuse_if_set_aside(each, records, self.request.directory)
         names |= {name for each in own for name in each.services}
         volumes |= {name for each in own for name in each.names}
         locations = records.locations(planner.swarm)

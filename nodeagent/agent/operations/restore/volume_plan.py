@@ -18,8 +18,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups import backup_volumes, choice, holds
-from nodeagent.shared.backups.backup_volumes import is_single
-from nodeagent.shared.backups.choice import Choice, Chooser, Selection
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.volume_records import (
@@ -38,7 +36,7 @@ class RestoreRequest:
     kind: str  # service | stack | volume | secret | config | network; "": a service or a stack
     name: str
     directory: str  # what the owner calls the cluster, for the commands in messages
-    selection: Selection = Selection()
+    selection: choice.Selection = choice.Selection()
     node: str = ""
     new_name: str = ""  # --as
     keep: tuple[str, ...] = ()  # volumes that are left as they are
@@ -183,13 +181,13 @@ class VolumePlanner:
             if each.is_unfinished and each.is_awaited and service.name in each.services
         ]
         homes = {each.repository: each.node for each in awaited}
-        if not homes or (self.request.selection.at and not is_single(service)):
+        if not homes or (self.request.selection.at and not backup_volumes.is_single(service)):
             present = self._present_homes(service)
             homes = {
                 name: node for name, node in present.items() if node not in homes.values()
             } | homes
         is_subject = any(each.name == service.name for each in self.subject.services)
-        if is_single(service):
+        if backup_volumes.is_single(service):
             homes = dict(list(homes.items())[:1]) or {"": ""}
         elif is_subject and self.request.kind != "stack":
             homes = self._named_home(homes) or homes
@@ -233,14 +231,14 @@ class VolumePlanner:
 
     # -- from which backups, and onto which nodes
 
-    def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[Choice]:
+    def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[choice.Choice]:
         """Return the restores with their backups and nodes, ready to be recorded."""
         request = self.request
         choice.check_sources(stored, request.selection)
         stored = replace(stored, cluster=())
         own = self.records.repository_names | {each.repository for each in wanted}
         recorded = [name for each in wanted for name in each.names if self._recorded_node(name)]
-        chooser = Chooser(
+        chooser = choice.Chooser(
             stored, request.selection, self.now, own, self.services, recorded=recorded
         )
         choices = [chooser.choose(restore) for restore in wanted]
@@ -265,13 +263,17 @@ class VolumePlanner:
         location = self._locations.location_of(volume)
         return location.node if location else ""
 
-    def _with_node(self, chosen: Choice) -> VolumeRestore:
+    def _with_node(self, chosen: choice.Choice) -> VolumeRestore:
         restore, request = chosen.restore, self.request
         services = [self.services[name] for name in restore.services]
         suitable = holds.suitable_nodes(services, self.swarm.nodes)
         source = chosen.backups[0].node
         is_source_meant = self._whole_sources and source in suitable and not request.new_name
-        recorded = self._recorded_node(restore.names[0]) if all(map(is_single, services)) else ""
+        recorded = (
+            self._recorded_node(restore.names[0])
+            if all(map(backup_volumes.is_single, services))
+            else ""
+        )
         is_source_meant = is_source_meant and not recorded and not self._superseded(restore)
         preferred = [source] if is_source_meant else []
         preferred += [restore.node, recorded, *([source] if source in suitable else [])]
@@ -288,7 +290,11 @@ class VolumePlanner:
             raise RefusedError("\n".join(lines))
         refuse_outdated(self.records.outdated(node, needed=MIN_RESTORE_FORMAT), request.directory)
         # The live copy is saved. A service with several tasks has one on each of its nodes.
-        source = restore.node if restore.node in live and all(map(is_single, services)) else node
+        source = (
+            restore.node
+            if restore.node in live and all(map(backup_volumes.is_single, services))
+            else node
+        )
         return replace(restore, node=node, consul_id=live[node].consul_id, source=source)
 
     def why_not_saved(self, restore: VolumeRestore) -> str:
@@ -319,10 +325,10 @@ class VolumePlanner:
         is_held = any(map(holds.is_held, services)) and not self._is_restored_already(services)
         lost = {repository.name for repository, _ in self.records.lost_volumes()}
         lost.update(name for each in superseded if each.is_unfinished for name in each.replaces)
-        if not all(map(is_single, services)):
+        if not all(map(backup_volumes.is_single, services)):
             nodes = {restore.node, _node_of(restore.repository)}
             lost = {name for name in lost if _node_of(name) in nodes}
-        has_options = request.selection != Selection() or request.node or request.new_name
+        has_options = request.selection != choice.Selection() or request.node or request.new_name
         is_kept = is_new and not has_options
         source = restore.source if self._has_data_to_save(restore) and not is_kept else ""
         return replace(
@@ -370,7 +376,9 @@ class VolumePlanner:
 
     def _superseded(self, restore: VolumeRestore) -> list[VolumeRestore]:
         """Return the earlier restores whose place this one takes."""
-        has_one_node = all(is_single(self.services[name]) for name in restore.services)
+        has_one_node = all(
+            backup_volumes.is_single(self.services[name]) for name in restore.services
+        )
         return [
             each
             for each in self.records.restores
@@ -397,7 +405,7 @@ def undo_command(done: VolumeRestore, planner: VolumePlanner) -> list[str]:
     Its time and its repository name one run of backups, whatever else the storage has.
     """
     backup, saved = done.saved[0], {each.volume for each in done.saved}
-    selection = Selection(exact_time(backup.taken_at), (backup.repository,))
+    selection = choice.Selection(exact_time(backup.taken_at), (backup.repository,))
     services = backup_volumes.users(planner.swarm.by_name, saved)[:1]
     kind, name = ("", services[0].name) if services else ("volume", backup.volume)
     request = RestoreRequest(kind, name, planner.request.directory, selection, done.source)

@@ -24,10 +24,9 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import service_state
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import VolumeRestore
-from nodeagent.shared.service_state import ServiceState
+from nodeagent.shared.service_state import STABLE_S, ServiceState, wait_until_up
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 1.0
@@ -185,12 +184,12 @@ def until_up(
     restores = [each for each in restores if not each.error]
     # A task that was stopped for the exchange is still listed for a moment, and a new node may
     # lack its labels. No new task is up before this time anyway.
-    host.clock.wait(service_state.STABLE_S if restores else 0.0)
+    host.clock.wait(STABLE_S if restores else 0.0)
     swarm = SwarmLookup.read(host)
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
     awaited = {s.id: s.name for s in swarm.services if s.name in names and not s.is_job}
-    left = service_state.wait_until_up(
+    left = wait_until_up(
         lambda: (SwarmLookup.read(host), host.clock.now()),
         awaited,
         host.clock,
