@@ -1,4 +1,4 @@
-"""Lists a cluster's backups, and copies one to the owner's computer."""
+"""Lists a cluster's backups from your computer, and downloads one."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ PRINT_FILE = 'exec cat "$1"'
 
 
 def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
-    """Download a backup, without a name the newest; print its path, and which key opens it."""
+    """Download a backup, by default the newest, and print its path and which key decrypts it."""
     path = download(cluster, name or newest_name(cluster), directory)
     print(path, flush=True)
     print(renewal.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
 
 
 def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
-    """Return the list, and the machine that has given it.
+    """Return the machine that was asked, and its list of backups.
 
-    That is a server whose Consul answers. If there is none, any machine lists its own files.
+    A server whose Consul answers is preferred. If there is none, any machine lists its own files.
     """
     try:
         machines = [find_server(cluster)[0]]
@@ -60,7 +60,7 @@ def read_listing_if_possible(cluster: RemoteCluster) -> BackupListing | None:
 
 
 def listed_name(cluster: RemoteCluster, file: Path) -> str:
-    """Return the name of a backup on the nodes; raises UsageError if `file` is none."""
+    """Return the name of a backup on the nodes; raises UsageError if `file` is not such a name."""
     if backup_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
         backup = cluster.directory.command("backup")
         raise UsageError(

@@ -1,4 +1,4 @@
-"""Reads restic's credentials from the cluster's directory, tries them, and stores them."""
+"""Reads restic's credentials from the cluster directory, tests them, and stores them in Consul."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def read_credentials(directory: ClusterDirectory) -> Credentials:
     for name in directory.files.names(directory.path):
         if name.startswith(PREFIX) and not name.endswith("~"):
             text = document.read(directory.path / name).replace("\r\n", "\n")
-            files[name] = text.removesuffix("\n") + "\n"  # ssh refuses a key without the last one
+            files[name] = text.removesuffix("\n") + "\n"  # ssh requires a key's final newline
     if sum(map(len, files.values())) > MAX_CHARACTERS:
         message = f"these files have more than {MAX_CHARACTERS} characters"
         hint = "give other names to those that restic does not need"
@@ -40,7 +40,11 @@ def read_credentials(directory: ClusterDirectory) -> Credentials:
 
 
 def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> bool:
-    """Whether the cluster has others. A clone from git has none, and leaves those as they are."""
+    """Whether the credentials differ from the cluster's.
+
+    A directory without any, such as a fresh clone from git, leaves the cluster's credentials
+    unchanged.
+    """
     if not credentials.files:
         return False
     key = KvKeys(cluster.key_prefix).volume_credentials
@@ -49,7 +53,7 @@ def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, serv
 
 
 def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> None:
-    """Write them to Consul, from where the servers pass them on; raises HostError."""
+    """Write the credentials to Consul, for the servers to distribute; raises HostError."""
     key = KvKeys(cluster.key_prefix).volume_credentials
     content = json_records.dump(credentials).encode()
     shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
@@ -58,9 +62,9 @@ def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server
 def try_storage(
     cluster: RemoteCluster, server: Target, address: str, credentials: Credentials
 ) -> None:
-    """Have a server read and write the storage; raises HostError with restic's words.
+    """Test reading and writing the storage from a server; raises HostError with restic's error.
 
-    Without credentials, it takes those that the cluster has.
+    If no credentials are given, the server uses the cluster's.
     """
     cluster.say(f"{server.name}: trying the storage")
     content = json_records.dump(credentials).encode() if credentials.files else b""
@@ -77,7 +81,7 @@ def try_storage(
 
 
 def report_storage(cluster: RemoteCluster, server: Target) -> None:
-    """For a cluster that is ready: try its storage, or say that it has none; raises HostError."""
+    """Test a ready cluster's storage, or print that it has none; raises HostError."""
     directory = cluster.directory
     if address := directory.storage_address():
         try_storage(cluster, server, address, Credentials({}))

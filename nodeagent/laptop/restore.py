@@ -1,8 +1,8 @@
-"""`nodeagent restore` on the owner's computer.
+"""`nodeagent restore` on your computer.
 
-A running cluster restores on one of its servers, and this only relays. A whole cluster is restored
-by `bootstrap`, once the backups are chosen. For that, the first new server reads the storage: it
-gets restic, and nothing else until the choice is made.
+In a running cluster, a server does the restore, and this module only relays the command. A whole
+cluster is restored by `bootstrap`, once the backups have been chosen. To choose them, the first new
+server reads the storage. Only restic is installed on that server until the choice is made.
 """
 
 from __future__ import annotations
@@ -59,14 +59,17 @@ REHEARSAL_WARNING = (
     "storage. But its services really run, with their secrets: they can send mail, call other "
     "servers and write to shared storage, as they do in {name}."
 )
-# A server has the backup under its digest until the restore is done, and then among its backups.
+# A server keeps the backup under its SHA-256 during the restore, and among its backups afterwards.
 READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS}/*"$2" 2>&-'
 
 
 def relay(
     cluster: RemoteCluster, verb: str, words: Sequence[str], answers: IO[bytes] | None
 ) -> int:
-    """Run `restore` or `move` on a server, and return its exit code; a yes is in `answers`."""
+    """Run `restore` or `move` on a server, and return its exit code.
+
+    The confirmation is read from `answers`.
+    """
     try:
         server, _ = find_server(cluster)
     except NoMachineAnswers as error:
@@ -89,32 +92,33 @@ def relay(
 class ClusterRestore:
     """Restores a whole cluster onto the request's machines.
 
-    Its methods raise UsageError and RefusedError with nothing but restic installed, and HostError.
+    Its methods raise HostError. They raise UsageError and RefusedError only while nothing except
+    restic has been installed.
     """
 
     directory: ClusterDirectory  # of the cluster that is lost, or that is rehearsed
     bootstrap: Bootstrap  # for the same directory, or for that of the rehearsal
     request: BootstrapRequest
     tools: BackupTools
-    command: Sequence[str]  # what the owner has typed, without the selection
+    command: Sequence[str]  # as it was typed, without --at and --from
     selection: choice.Selection = choice.Selection()
-    file: Path | None = None  # the backup to take, in place of one from the storage
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
-    installed: list[str] = field(default_factory=list)  # the packages that reading has needed
+    file: Path | None = None  # the backup to restore, instead of one from the storage
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
+    installed: list[str] = field(default_factory=list)  # the packages installed to read the storage
 
     @property
     def is_rehearsal(self) -> bool:
         return self.bootstrap.directory.path != self.directory.path
 
     def read_all(self) -> StoredBackups:
-        """Return all that the storage has."""
+        """Return all backups in the storage."""
         self._inspect()
         opened = self._open_storage(self._address())
         stored = opened.read_cluster()
         return opened.read_volumes(stored, repositories_named(stored))
 
     def run(self) -> int:
-        """Choose the backups, say which, restore them, and return the exit code."""
+        """Choose the backups, print the plan, restore them, and return the exit code."""
         given = self._open_file(self.file) if self.file else None
         if self.is_rehearsal:
             self._write_rehearsal_directory()
@@ -148,7 +152,7 @@ class ClusterRestore:
         self.bootstrap.say(ending if self.installed else PLAN_ENDING)
         return Exit.OK
 
-    # -- before anything is read
+    # -- Preparation
 
     def _inspect(self) -> FactsByName:
         targets = self.request.targets
@@ -162,7 +166,7 @@ class ClusterRestore:
         return facts
 
     def _check_no_server_runs(self) -> None:
-        """Refuse while a listed server runs. SSH reaches it, whatever its other ports answer."""
+        """Refuse while a listed server is running. SSH finds it even if other ports are closed."""
         logins = {target.login[1:] for target in self.request.targets}
         listed = [
             each
@@ -193,7 +197,7 @@ class ClusterRestore:
         if keys := files.read(self.directory.secrets_file):
             files.write(own.secrets_file, keys, 0o600)
         if {each.login for each in own.machines()} == {each.login for each in self.request.targets}:
-            return  # it continues, or the same machines were made anew
+            return  # the rehearsal is being resumed, or the same machines were recreated
         cluster_yaml = self.directory.cluster_yaml()
         if cluster_yaml.content is None:
             cluster_yaml.parse({})  # raises, with the line
@@ -205,7 +209,7 @@ class ClusterRestore:
         settings |= {"cluster": self.request.name, "rehearsal": True}
         own.write_cluster_yaml(yaml.safe_dump(settings, sort_keys=False))
 
-    # -- reading the storage
+    # -- Reading the storage
 
     def _address(self, source: RestoreSource | None = None) -> str:
         """Return the storage's address, from the directory or else from a backup; "" for none."""
@@ -261,7 +265,7 @@ class ClusterRestore:
                     return
         raise RefusedError(f"the servers no longer have their backup, *{suffix}: add --file FILE")
 
-    # -- choosing
+    # -- Choosing the backups
 
     def _other_choice_error(self) -> RefusedError:
         resume = list(self.command)
@@ -285,7 +289,11 @@ class ClusterRestore:
         return choice.choose_cluster(stored, self.selection, now, self.command)
 
     def _choose_volumes_of_file(self, source: RestoreSource) -> list[str]:
-        """A file is restored also while the storage is away, or only it has the credentials."""
+        """Choose the snapshots for a backup given with --file.
+
+        The file is restored even if the storage is unreachable, or if only the file contains the
+        storage's credentials.
+        """
         address = self._address(source)
         if not address or not backup_volumes.of_cluster(source.backup, 0.0):
             return []
@@ -298,7 +306,7 @@ class ClusterRestore:
     def _choose_volumes(
         self, source: RestoreSource, opened: Storage, stored: StoredBackups
     ) -> Iterator[str]:
-        """Yield the lines that say which backups the volumes get; raises RefusedError."""
+        """Yield the lines that list the snapshot chosen for each volume; raises RefusedError."""
         backup, now = source.backup, self.bootstrap.clock.now()
         manifest = backup.manifest
         wanted = backup_volumes.of_cluster(backup, now)
@@ -314,7 +322,7 @@ class ClusterRestore:
         )
         choices = [chooser.choose(restore) for restore in wanted]
         whole = [each for each in choices if not each.missing]
-        if reasons := [doubt.reason for each in whole for doubt in each.doubts]:
+        if reasons := [ambiguity.reason for each in whole for ambiguity in each.ambiguities]:
             raise RefusedError(choice.refusal(reasons, chooser.options(whole), self.command))
         yield from restore_list.plan_lines(each.restore for each in whole)
         for each in whole:

@@ -1,4 +1,4 @@
-"""Says, on the owner's computer, what becomes of the volumes of a node that is lost or removed."""
+"""Reads the locations of volumes from your computer, and advises on lost or removed nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from nodeagent.shared.volume_locations import Locations, find_problems
 def read_locations(
     cluster: RemoteCluster, servers: Sequence[Target], listing: SwarmListing
 ) -> Locations:
-    """If Consul does not answer, only the labels are known."""
+    """Return the volumes' locations. If Consul does not answer, only node labels are used."""
     keys = keys_of(cluster.directory.cluster_name())
     if any(map(backup_volumes.single_volumes, listing.services)):
         consul = RemoteConsul(cluster, list(servers), patience_s=0)
@@ -40,7 +40,10 @@ def read_locations(
 def with_records(
     cluster: RemoteCluster, servers: Sequence[Target], locations: Locations
 ) -> Locations:
-    """Add all that Consul has on volumes. Raises HostError, since a lost one would look new."""
+    """Add all volume records from Consul.
+
+    Raises HostError if they cannot be read, because a lost volume would then look like a new one.
+    """
     keys, names = locations.keys, {node.name for node in locations.swarm.nodes}
     prefixes = [keys.volume_locations, keys.volume_restore(""), keys.repository("")]
     prefixes += [*map(keys.local_volumes, names), *map(keys.shared_storage, names)]
@@ -57,7 +60,7 @@ def with_records(
 
 
 def with_present_volumes(cluster: RemoteCluster, locations: Locations) -> Locations:
-    """Ask the ready nodes for their volumes. Their reports lag, and earlier releases make none."""
+    """Ask the ready nodes for their volumes: reports lag, and earlier releases send none."""
     ready = [node for node in locations.swarm.nodes if node.state == "ready"]
     names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
     entries = dict(locations.entries)
@@ -71,7 +74,7 @@ def with_present_volumes(cluster: RemoteCluster, locations: Locations) -> Locati
 
 
 def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: str) -> None:
-    """Raise RefusedError if a service, running or not, has the live copy of a volume there."""
+    """Raise RefusedError if the node has the live copy of a volume, even of a stopped service."""
     lines = []
     moved: set[str] = set()
     for volume, users in locations.users.items():
@@ -92,7 +95,7 @@ def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: st
 def describe_lost_volumes(
     cluster: RemoteCluster, locations: Locations, nodes: Collection[str], onto: str
 ) -> Iterator[str]:
-    """Yield lines on the recorded volumes whose nodes are lost, and on other volumes of `nodes`."""
+    """Yield lines about recorded volumes on lost nodes, and about other volumes of `nodes`."""
     problems = find_problems(locations, str(cluster.directory.path))
     lost = [problem for problem in problems if problem.kind == "lost"]
     for problem in lost:
@@ -107,7 +110,7 @@ def describe_lost_volumes(
 def describe_backups_of(
     cluster: RemoteCluster, name: str, onto: str = "NODE", except_volumes: Collection[str] = ()
 ) -> Iterator[str]:
-    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
+    """Yield the commands that restore a removed machine's volumes onto another node."""
     if not cluster.directory.storage_address():
         return
     together: dict[tuple[str, tuple[str, ...]], list[str]] = {}

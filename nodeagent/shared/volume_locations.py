@@ -47,7 +47,7 @@ from nodeagent.shared.service_state import SwarmListing
 
 @frozen_dataclass
 class Locations:
-    """The record as a manager reads it; `entries` are the cluster's keys in Consul."""
+    """The volumes' locations as a manager reads them; `entries` are the keys in Consul."""
 
     swarm: SwarmListing
     keys: KvKeys
@@ -70,7 +70,7 @@ class Locations:
         return last if last and self.node_at(last) is None else None
 
     def location_of_service(self, service: SwarmService) -> Location | None:
-        """Return where its recorded volumes are; None if there are none, or they disagree."""
+        """Return where a service's recorded volumes are; None if there are none, or they differ."""
         found = {self.location_of(name) for name in self.volumes_of(service)} - {None}
         return found.pop() if len({each.swarm_id for each in found if each}) == 1 else None
 
@@ -78,7 +78,7 @@ class Locations:
         return next((node for node in self.swarm.nodes if node.id == location.swarm_id), None)
 
     def is_lost(self, location: Location) -> bool:
-        """Whether its node was removed, or another machine has its name now."""
+        """Whether a location's node was removed, or another machine has taken its name."""
         node = self.node_at(location)
         ready = [each.name for each in self.swarm.nodes if each.state == "ready"]
         return node is None or (node.state != "ready" and node.name in ready)
@@ -107,7 +107,7 @@ class Locations:
 
     @cached_property
     def volumes(self) -> list[str]:
-        """All that have a record or should have one. A bind mount's label lacks its path."""
+        """All volumes that have or need a record. A bind mount's path is not in its label."""
         labels = [label for node in self.swarm.nodes for label in node.labels]
         named = {
             each.removeprefix(LOCATION_PREFIX)
@@ -119,7 +119,7 @@ class Locations:
 
     @cached_property
     def history(self) -> LocationHistory:
-        """The first one ignores the restores that have ended before it."""
+        """The stored history. If there is none, a new one that ignores the restores that ended."""
         text = self.entries.get(self.keys.volume_locations, ABSENT).value
         ended = tuple(
             each.id for each in self.restores if each.state == "ended" and not each.forgets
@@ -133,7 +133,7 @@ class Locations:
 
     @property
     def unapplied_restores(self) -> list[VolumeRestore]:
-        """Those that have changed where volumes are, and whose labels have yet to follow."""
+        """The restores that have relocated volumes, and are not yet reflected in the labels."""
         new = [each for each in self.restores if each.id not in self.history.restore_ids]
         return [each for each in new if each.has_succeeded or each.forgets]
 
@@ -141,15 +141,15 @@ class Locations:
         active = [each for each in self.restores if each.state != "ended"]
         return any(volume in each.names for each in (*active, *self.unapplied_restores))
 
-    # -- copies
+    # -- Copies
 
     def reported_volumes(self, node: SwarmNode) -> Sequence[str] | None:
-        """Return the volumes that a node has; None if it has not said, or is not ready."""
+        """Return the volumes that a node has; None if it has not reported, or is not ready."""
         reported = self._reports.get(node.name)
         return reported.names if reported and node.state == "ready" else None
 
     def strays_of(self, volume: str) -> list[SwarmNode]:
-        """Return the nodes on which a copy of this volume is a stray, if they have one."""
+        """Return the nodes on which a copy of this volume would be a stray."""
         if any(is_source_of(source, volume) for source in self._sources_per_node):
             return []
         if not self.is_recorded(volume) or self.is_being_restored(volume):
@@ -204,7 +204,7 @@ class Locations:
         return wrong
 
     def has_backup(self, volume: str, location: Location) -> bool:
-        """A volume that has only just arrived on its node has the backup that it came from."""
+        """Whether a volume has a backup. For a newly restored volume, its source counts."""
         stored = records_below(self.entries, self.keys.repository(""), RepositoryRecord)
         states = [state for each in stored for state in each.volumes if not state.is_stray]
         restored = [each for each in self.restores if each.node == location.node]
@@ -213,7 +213,7 @@ class Locations:
         )
 
     def _has_copy(self, node: SwarmNode, volume: str) -> bool:
-        """By its last report, even if it is down, unless another machine has its name now."""
+        """Whether a node last reported the volume, even if it is down, unless it was replaced."""
         reported, is_replaced = self._reports.get(node.name), self.is_lost(Location("", node.id))
         return reported is not None and volume in reported.names and not is_replaced
 
@@ -252,7 +252,7 @@ class Locations:
 
 
 def _has_run(task: SwarmTask) -> bool:
-    """Whether it has had its volumes. One that is starting may yet fail, and go elsewhere."""
+    """Whether a task has used its volumes. A starting task may still fail and go elsewhere."""
     return (
         task.state == "running"
         or task.has_run
@@ -286,7 +286,7 @@ class DataProblem:
 def find_problems(locations: Locations, directory: str) -> list[DataProblem]:
     """Return at most one problem for each service, and the stray copies; the faults come first.
 
-    `directory` is what the owner calls the cluster, for the commands.
+    `directory` is the cluster directory's name, for the commands.
     """
     found = []
     for service in sorted(locations.swarm.services, key=lambda each: each.name):
@@ -340,7 +340,10 @@ def _without_node(
 def _on_wrong_copy(
     locations: Locations, service: SwarmService, directory: str
 ) -> DataProblem | None:
-    """Also finds a service whose constraints keep it from its data, as after an old deployment."""
+    """Find a service on a stray copy, or one whose constraints keep it away from its data.
+
+    The second case occurs, for example, after an old stack file was deployed.
+    """
     wrong, name = locations.wrong_nodes(service), service.name
     location = locations.location_of_service(service)
     home = locations.node_at(location) if location else None
@@ -379,7 +382,7 @@ def _on_wrong_copy(
 
 
 def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | None:
-    """The first of the services that share a volume stands for all."""
+    """Find volumes whose live copy is unknown. A shared one is reported for its first service."""
     candidates = {
         volume: locations.candidates(volume)
         for volume in locations.volumes_of(service)
@@ -400,7 +403,7 @@ def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | Non
 
 
 def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
-    """A stray copy may be all that is left, so it is reported only while the live one is there."""
+    """Yield stray copies only while the live copy is available: they may be all that is left."""
     homes = locations.nodes_of(volume)
     if not all(node.state == "ready" for node in homes):
         return

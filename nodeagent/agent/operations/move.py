@@ -1,8 +1,9 @@
-"""Carries out one `nodeagent move` on a server.
+"""Runs `nodeagent move` on a server.
 
-A move is a restore whose backup its source takes on the way (`restore_coordinator.py`).
-This checks it, pins the services to their volumes, records it, and waits. The servers and the two
-nodes do the rest, even if this is interrupted.
+A move is a restore of a backup that the source node takes along the way
+(`volume_backups/restore_coordinator.py`). This module checks the request, pins the services to
+their volumes, records the move and waits for it. The agents do the rest, even if this command is
+interrupted.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ from nodeagent.spec.spec import NodeSpec
 
 @frozen_dataclass
 class Move:
-    """One request. `run` raises UsageError, RefusedError and HostError."""
+    """One move request. `run` raises UsageError, RefusedError and HostError."""
 
     spec: NodeSpec
     host: Host
     service: str
     node: str
-    directory: str  # what the owner calls the cluster, for the commands in messages
+    directory: str  # the cluster directory's name, for the commands in messages
     say: Callable[[str], None]
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     is_plan: bool = False
     _advice: list[str] = field(default_factory=list)  # is repeated at the end
 
@@ -76,7 +77,7 @@ class Move:
         return ("nodeagent", "move", self.directory, self.service, node)
 
     def _continue(self, earlier: VolumeRestore) -> bool:
-        """Follow the same move, or cancel it if this one names its source; else return False."""
+        """Resume an earlier move, or cancel it if the target is its source; else return False."""
         is_cancelled = earlier.is_move and earlier.is_running and self.node == earlier.source
         if not (is_cancelled or (earlier.is_move and earlier.node == self.node)):
             if earlier.is_unfinished:
@@ -103,10 +104,10 @@ class Move:
         waiting.until_up(self.host, (), ended.services, self.directory, self.say)
         return True
 
-    # -- checking
+    # -- Checks
 
     def _plan(self, records: ClusterRecords, swarm: SwarmLookup) -> VolumeRestore:
-        """Return the move of the service's volumes, and of all that share one of them."""
+        """Return the move of the service's volumes, including every service that shares one."""
         locations = records.locations(swarm)
         names = set(locations.volumes_of(swarm.by_name[self.service]))
         services = [swarm.by_name[self.service]]
@@ -193,10 +194,10 @@ class Move:
         for line in pins.stack_file_lines(move, swarm):
             self.say(line)
 
-    # -- moving
+    # -- Running the move
 
     def _begin(self, move: VolumeRestore) -> VolumeRestore:
-        """The answer may have taken hours, so another restore may have begun since the check."""
+        """Record the move. It is checked again, because the confirmation may have taken hours."""
         records = ClusterRecords.read(self.spec, self.host)
         ended = []
         for each in records.restores:
@@ -243,7 +244,7 @@ class Move:
         self.say(f"{self.service} is on {move.node}.")
 
     def _move_back(self, move: VolumeRestore, reasons: Sequence[str]) -> None:
-        """A task may have accepted writes before it failed, so the volumes are copied back."""
+        """Copy the volumes back, because a task may have written to them before it failed."""
         self.say(f"These services are not up on {move.node}, and move back:")
         for reason in reasons:
             self.say(f"  {reason}")

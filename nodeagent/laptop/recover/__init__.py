@@ -1,1 +1,1 @@
-"""`nodeagent recover CLUSTER`: plan.py decides what is done, and recover.py has it done."""
+"""`nodeagent recover CLUSTER`: plan.py decides what to do, and recover.py carries it out."""

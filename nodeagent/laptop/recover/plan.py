@@ -1,8 +1,8 @@
-"""Decides how a cluster continues, from what its machines report. It has no side effects.
+"""Decides how to recover a cluster, from the surveys of its machines. It has no side effects.
 
-Consul and the Swarm each have a Raft, and each is judged by itself. One that has a leader keeps it.
-One that has none continues from the server with its newest log. All other servers give up their
-logs before that, so that no interruption leaves two that could continue.
+Consul and the Swarm each have a Raft log, and each is considered separately. If it has a leader, it
+keeps that leader. Otherwise it continues from the server with the newest log. All other servers
+discard their logs first, so that an interruption never leaves two servers that could continue.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ Tasks = dict[Target, RecoveryTask]  # they run at the same time
 
 @frozen_dataclass
 class Situation:
-    """What is left of a cluster."""
+    """What is left of a cluster, according to the surveys."""
 
     directory: ClusterDirectory
     surveys: Mapping[Target, Survey]  # of the nodes that answer
-    addresses: Mapping[Target, str]  # that those have now
-    silent: Mapping[Target, str]  # the other machines of the list, each with the reason
+    addresses: Mapping[Target, str]  # the current addresses of those nodes
+    silent: Mapping[Target, str]  # the other listed machines, each with the reason
 
     @cached_property
     def servers(self) -> list[Target]:
-        """Those that answer. The list has to name them: root on a worker can report anything."""
+        """The servers that answer. They must be listed as servers: a worker can report anything."""
         listed = [machine for machine in self.surveys if machine.role == "server"]
         return sorted((each for each in listed if self.surveys[each].is_server), key=_name)
 
@@ -43,7 +43,7 @@ class Situation:
 
     @cached_property
     def lost(self) -> dict[str, str]:
-        """The addresses of the servers that do not answer, listed or not, by their names."""
+        """The addresses of the servers that do not answer, listed or not, by name."""
         lost = {_name(each): each.address for each in self.silent if each.role == "server"}
         answering = {survey.name for survey in self.surveys.values()}
         own_addresses = set(self.addresses.values())
@@ -55,7 +55,7 @@ class Situation:
 
     @property
     def moved(self) -> list[Target]:
-        """The machines whose address is not the one in their spec, their Swarm or the list."""
+        """The machines whose address differs from that in their spec, their Swarm or the list."""
         return [
             machine
             for machine, address in self.addresses.items()
@@ -102,7 +102,7 @@ class Situation:
         forgotten = [each for each in admitted if self.surveys[each].name not in holders]
         return dict.fromkeys(forgotten, RecoveryTask("renew-token"))
 
-    # -- the Swarm
+    # -- The Swarm
 
     def swarm(self, machine: Target) -> EngineSurvey:
         return self.surveys[machine].swarm or EngineSurvey()
@@ -113,7 +113,7 @@ class Situation:
 
     @cached_property
     def _swarm_ids(self) -> set[str]:
-        """The id of the cluster's Swarm, if Consul has it; else those of the servers' Swarms."""
+        """The id of the cluster's Swarm from Consul, or else the ids of the servers' Swarms."""
         recorded = {self.surveys[server].consul.swarm_id for server in self.servers} - {""}
         files = [self.swarm(server).files for server in self.servers]
         return recorded or {each.swarm_id for each in files if each}
@@ -146,7 +146,7 @@ class Situation:
         return {entry.id: entry for entry in entries}
 
     def follow_tasks(self) -> Tasks:
-        """Return the tasks of the nodes whose Engines would not find the Swarm by themselves."""
+        """Return the tasks for the nodes whose Engines would not find the Swarm without help."""
         source = self.swarm_source
         if source is None:
             return {}
@@ -181,7 +181,7 @@ class Situation:
         return {source: RecoveryTask("lead-swarm", self.addresses[source])}
 
     def forget_tasks(self, names: Iterable[str]) -> Tasks:
-        """Return the task that removes these servers, and the managers that no machine is."""
+        """Return the task that removes these servers, and any manager that matches no machine."""
         managers = [entry.id for entry in self._entries.values() if entry.is_manager]
         former = tuple(node_id for node_id in managers if node_id not in self._node_ids.values())
         task = RecoveryTask("forget", servers=tuple(names), node_ids=former)
@@ -200,7 +200,7 @@ class Situation:
         )
         return dict.fromkeys(missing, task)
 
-    # -- the whole
+    # -- Both systems
 
     @property
     def has_leaders(self) -> bool:
@@ -208,9 +208,10 @@ class Situation:
 
     @property
     def has_work(self) -> bool:
-        """Whether anything is to be recovered, or is left from a run that was interrupted.
+        """Whether anything needs to be recovered, or is left over from an interrupted run.
 
-        A lost server that still has its vote is not: the others have kept their quorum without it.
+        A lost server that still has its vote does not count: the others have kept their quorum
+        without it.
         """
         if self.consul_leader is None or not self.has_leaders:
             return True
@@ -229,7 +230,7 @@ class Situation:
         return bool(without_vote or former_managers or self.moved or any(tasks))
 
     def check(self) -> None:
-        """Raise RefusedError, with the way on, where continuing could not work or would do harm."""
+        """Raise RefusedError, with the next step, if a recovery could not work or would do harm."""
         restore = self.directory.command("restore", "--machines", "FILE")
         if not self.servers:
             raise RefusedError(
@@ -257,7 +258,7 @@ class Situation:
         self._check_connections()
 
     def _check_daemons(self) -> None:
-        """A daemon that is only down may have the newest log, or complete a quorum."""
+        """Refuse if a daemon is only stopped: it may have the newest log, or complete a quorum."""
         for server in self.servers:
             survey = self.surveys[server]
             is_consul_down = not (survey.consul.is_running or survey.consul.damage)
@@ -291,7 +292,7 @@ class Situation:
                         f"fixed first: {self.directory.command('diagnose')}"
                     )
 
-    # -- in words
+    # -- Descriptions
 
     def describe_machines(self) -> Iterator[str]:
         """Yield a line for each server, and for each worker that has moved or does not answer."""
@@ -320,7 +321,7 @@ class Situation:
             yield _describe_log("the Swarm", swarm.log_end, has_leader=swarm.has_leader)
 
     def describe_plan(self, services_with_volumes: Mapping[Target, Sequence[str]]) -> Iterator[str]:
-        """Yield a sentence for each thing that will be done."""
+        """Yield a sentence for each planned action."""
         yield from self._describe_consul()
         for source in self.lead_tasks():
             yield f"The Swarm continues from {source.name}, which has its newest log."

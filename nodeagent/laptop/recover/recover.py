@@ -45,9 +45,9 @@ from nodeagent.shared.records.recovery_records import (
 )
 from nodeagent.spec.address import IPV4, NoAddress, cluster_address
 
-ELECTION_TIMEOUT_S = 30.0  # the Swarm's managers begin one 10 to 20 s after their leader has gone
-TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to meet
-UNLISTED_TIMEOUT_S = 60.0  # for nodes that cannot be helped from here to return by themselves
+ELECTION_TIMEOUT_S = 30.0  # managers start an election 10 to 20 s after losing their leader
+TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to converge
+UNLISTED_TIMEOUT_S = 60.0  # for nodes that are not in the list to return without help
 POLL_S = 3.0
 SURVEY_TIMEOUT_S = 120.0
 # $1 is the task. $2 is the file of this computer's release, if the installed one is too old; the
@@ -63,14 +63,14 @@ RELAYED_TASK_SCRIPT = "exec 2>&1" + TASK_SCRIPT  # so that an error is shown wit
 class RecoverRequest:
     """The arguments of one `nodeagent recover CLUSTER`."""
 
-    find_release: Callable[[str], Release]  # this computer's, for a kind of processor
+    find_release: Callable[[str], Release]  # this computer's release, by architecture
     gone: Sequence[str] = ()  # names of servers
     is_plan: bool = False
     is_confirmed: bool = False  # --yes
 
 
 class _Late(HostError):
-    """A node has not come to the awaited state in time."""
+    """A node has not reached the expected state in time."""
 
     def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
         cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
@@ -79,9 +79,9 @@ class _Late(HostError):
 
 
 def run(pusher: Pusher, request: RecoverRequest) -> Exit:
-    """Say what is left, ask, and recover. Raises RefusedError and HostError.
+    """Describe what is left, ask for confirmation, and recover; raises RefusedError and HostError.
 
-    The owner's word on which servers are gone is `--gone`, or the answer on a terminal.
+    The owner confirms which servers are lost with `--gone`, or by answering on a terminal.
     """
     cluster = pusher.cluster
     cluster.directory.check_files()
@@ -157,7 +157,7 @@ def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool
 
 
 def _finish(recovery: Recovery, situation: Situation) -> Exit:
-    """Say what is left. The cluster is recovered only if all its nodes and services are."""
+    """Print what remains to do. The cluster is recovered only if all nodes and services are."""
     cluster = recovery.cluster
     cluster.say(f"These nodes are ready: {', '.join(each.name for each in situation.surveys)}.")
     if situation.lost:
@@ -189,17 +189,18 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
 
 @dataclass
 class Recovery:
-    """The machines that answered at the beginning, and the work on them."""
+    """The machines that answered at the start, and the work on them."""
 
     pusher: Pusher
     find_release: Callable[[str], Release]
     states: Mapping[Target, NodeState]
     silent: Mapping[Target, str]
-    _releases: dict[Target, str] = field(default_factory=dict)  # on nodes of an earlier one
+    # Uploaded to nodes with an earlier release.
+    _releases: dict[Target, str] = field(default_factory=dict)
 
     @classmethod
     def begin(cls, pusher: Pusher, find_release: Callable[[str], Release]) -> Recovery:
-        """Log in to all machines. Raises for one that is paused, or answers and cannot be read."""
+        """Log in to all machines. Raises if one is paused, or answers but cannot be read."""
         states, silent = {}, {}
         for machine, answer in read_states(pusher.cluster, pusher.cluster.machines).items():
             if isinstance(answer, (LoginError, HostKeyMismatch)):  # or it was rebuilt
@@ -222,7 +223,7 @@ class Recovery:
         return {machine: state.services_with_volumes for machine, state in self.states.items()}
 
     def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
-        """Return lines on the nodes that could not be handled, with the commands for them."""
+        """Return lines about the nodes that could not be recovered, with the commands for them."""
         cluster, recover = self.cluster, self.cluster.directory.command("recover")
         listed = {each.name for each in self.cluster.directory.machines()}
         lines = []
@@ -245,7 +246,7 @@ class Recovery:
         ]
 
     def describe_lost_volumes(self, situation: Situation) -> list[str]:
-        """Return lines on the volumes that were lost with the servers, with their restores."""
+        """Return lines about the volumes lost with the servers, with the restore commands."""
         if not situation.is_native:
             return []
         servers = situation.servers
@@ -255,7 +256,7 @@ class Recovery:
         return list(volumes.describe_lost_volumes(self.cluster, locations, situation.lost, onto))
 
     def _broken_unlisted_nodes(self, before: Situation) -> list[str]:
-        """Return those that are not ready in Consul or in the Swarm."""
+        """Return the unlisted nodes that are not ready in Consul or in the Swarm."""
         in_consul = ask_cluster_state(self.cluster, before.servers[0]).nodes
         broken = {node.name for node in in_consul if node.state != "ready"}
         if before.is_native:
@@ -269,10 +270,10 @@ class Recovery:
         return sorted(one_line(name[:64]) for name in broken - handled)
 
     def carry_out(self, situation: Situation, lock: PushLock) -> None:
-        """Return when all nodes that answer are ready, and the directory says what they are.
+        """Recover until all answering nodes are ready, and update the cluster directory.
 
-        The Engines are told where to turn before the Swarm has a leader again, which gives up the
-        tasks of nodes that it does not hear from within 30 s.
+        The Engines are pointed at the new leader before it is elected, because a Swarm gives up the
+        tasks of any node that it does not hear from within 30 s.
         """
         run_tasks = partial(self._run_tasks, lock)
         rollout = self.plan_specs(situation)
@@ -295,7 +296,8 @@ class Recovery:
         run_tasks(present.forget_tasks(situation.lost))
         run_tasks(present.token_tasks())
         run_tasks(present.gossip_tasks(situation.lost.values()))
-        if not situation.has_leaders:  # its holder may be lost, and agents may need it now
+        # The lock's holder may be lost, and agents may need the lock now.
+        if not situation.has_leaders:
             key = keys_of(self.cluster.directory.cluster_name()).restart_lock
             RemoteConsul(self.cluster, list(situation.servers)).transact(Op("delete", key))
         self.cluster.installer.wait_ready(list(self.states))
@@ -303,7 +305,7 @@ class Recovery:
         self._write_directory(situation, rollout)
 
     def plan_specs(self, situation: Situation) -> Rollout:
-        """Return the checked plans that give all nodes the servers and addresses that there are."""
+        """Return the checked plans that give all nodes the current servers and addresses."""
         written = self.pusher.read_cluster_yaml(self.states)
         servers = [situation.addresses[server] for server in situation.servers]
         join = written.join
@@ -328,10 +330,10 @@ class Recovery:
                 self.cluster.shell.forget_host_key(machine.ssh)
         self.cluster.directory.write_machines(remaining)
 
-    # -- surveys
+    # -- Surveys
 
     def survey_settled(self) -> Situation:
-        """Survey all nodes. Where most servers answer, an election gets its time."""
+        """Survey all nodes. If most servers answer, first allow time for an election."""
         clock = self.cluster.clock
         for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
             situation = self._survey("survey")
@@ -345,7 +347,7 @@ class Recovery:
         return situation
 
     def _survey_consul(self, before: Situation) -> Situation:
-        """Survey Consul after the new specs; at new addresses, it may find its quorum by itself."""
+        """Survey Consul after the new specs. At new addresses, it may regain its quorum unaided."""
         present = self._wait("Consul to start", "survey-consul", _servers_with_stopped_consul)
         may_elect = before.moved and len(before.servers) >= MIN_SELF_CORRECTING_SERVERS
         clock = self.cluster.clock
@@ -362,7 +364,7 @@ class Recovery:
     def _wait(
         self, awaited: str, action: Action, find_late: Callable[[Situation], Sequence[Target]]
     ) -> Situation:
-        """Survey the nodes until none is late; raises HostError after `TIMEOUT_S`."""
+        """Survey the nodes until `find_late` returns none; raises HostError after `TIMEOUT_S`."""
         reported: set[Target] = set()
         for _ in polling.attempts(self.cluster.clock, interval_s=POLL_S, timeout_s=TIMEOUT_S):
             situation = self._survey(action)
@@ -394,7 +396,7 @@ class Recovery:
         return Situation(self.cluster.directory, surveys, addresses, self.silent)
 
     def _ask(self, action: Action, machine: Target) -> Survey:
-        """Return a node's survey. It is tried again, since a daemon may be starting."""
+        """Return a node's survey. The request is retried, because a daemon may be starting."""
         clock = self.cluster.clock
         for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
             arguments = self._arguments(machine, RecoveryTask(action))
@@ -411,7 +413,7 @@ class Recovery:
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 
     def _send_release(self, machine: Target) -> None:
-        """A cluster without a quorum cannot be upgraded, so the release is run, not installed."""
+        """Upload this release to run it in place: a cluster without a quorum cannot upgrade."""
         release = self.find_release(self.states[machine].processor)
         file = paths.release(release.sha256)
         self.cluster.installer.upload(machine, release.file, file, release.sha256)
@@ -434,10 +436,10 @@ class Recovery:
                 "and run this again"
             ) from error
 
-    # -- tasks
+    # -- Tasks
 
     def _run_tasks(self, lock: PushLock, tasks: Tasks) -> None:
-        """Run them at the same time, and show each change; raises HostError once all have ended."""
+        """Run tasks in parallel and print each change; raises HostError after all have ended."""
         if not tasks:
             return
         lock.confirm()
@@ -474,7 +476,10 @@ def _servers_without_consul(situation: Situation) -> list[Target]:
 
 
 def _servers_without_swarm(situation: Situation) -> list[Target]:
-    """The servers' agents have recorded the Swarm in Consul by then, if that had lost its data."""
+    """Return the servers that have no Swarm leader, or whose Consul has not recorded the Swarm.
+
+    If Consul has lost its data, the servers' agents record the Swarm again.
+    """
     if not situation.is_native:
         return []
     return [

@@ -1,1 +1,1 @@
-"""The encrypted file of a backup, and the programs that make and send it."""
+"""Adapters for cluster backups: the encrypted file format, and the calls to Consul and Docker."""

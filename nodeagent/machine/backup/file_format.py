@@ -197,7 +197,7 @@ class _Decryptor(io.RawIOBase):
 
 
 def is_snapshot_whole(snapshot: bytes) -> bool:
-    """Whether its files match its SHA256SUMS."""
+    """Whether the files in a Consul snapshot match its SHA256SUMS."""
     files = _files(snapshot)
     sums = files.pop("SHA256SUMS", b"").decode("latin-1").splitlines()
     actual = [f"{hashlib.sha256(content).hexdigest()}  {name}" for name, content in files.items()]
@@ -205,7 +205,7 @@ def is_snapshot_whole(snapshot: bytes) -> bool:
 
 
 def snapshot_json_values(snapshot: bytes, prefix: str) -> dict[str, str]:
-    """Return the values that are JSON objects, by those of its keys that have this prefix.
+    """Return the JSON objects that a Consul snapshot stores under a key prefix, by key.
 
     The state is in MessagePack, where an entry is a map in which `Value` follows `Key`, with only
     numbers and a session's id between them. A string's length takes up to five bytes.
@@ -222,7 +222,10 @@ def snapshot_json_values(snapshot: bytes, prefix: str) -> dict[str, str]:
 
 
 def _files(snapshot: bytes) -> dict[str, bytes]:
-    """Return its files by their names; none if it is damaged."""
+    """Return the files in a Consul snapshot, by name; none if it is damaged.
+
+    A snapshot is a gzipped tar file (consul snapshot/archive.go).
+    """
     files = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(snapshot), mode="r:gz") as archive:

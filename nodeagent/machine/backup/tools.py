@@ -32,8 +32,8 @@ from nodeagent.machine.swarm.raft_store import SwarmStore
 SNAPSHOT_S = 300  # for each part of Consul's answer
 CONNECT_TIMEOUT_S = 2.0
 MAX_PARALLEL_CONNECTIONS = 64
-# Of the output of an owner's command that fails. A longer last line is left out, because a secret
-# cannot be recognised without the text before it.
+# How much is read from the end of a failed command's output. A longer last line is omitted, because
+# a secret cannot be recognised without the text before it.
 LAST_OUTPUT_BYTES = 4096
 
 
@@ -139,7 +139,7 @@ class _Engine(DockerDaemon):
             }
 
     def create(self, kind: str, definition: JsonObject, account: str) -> str:
-        """Use the Engine's own API: by an older one, it drops the fields that this lacks."""
+        """Use the Engine's newest API version, because older versions drop newer fields."""
         headers = {"X-Registry-Auth": account} if account else {}
         with self._call(f"create the {kind} {definition['Name']} on", newest_api=True) as client:
             # The SDK's `create_service` and the like send only the fields that they know.
@@ -147,7 +147,7 @@ class _Engine(DockerDaemon):
             return str(created.get("ID") or created["Id"])
 
     def force_new_cluster(self, swarm_spec: JsonObject, address: str) -> None:
-        # With the settings as they were: those that are left out would turn autolock off.
+        # Pass the previous settings, because omitting them would turn autolock off.
         with self._call("start the restored Swarm on", SNAPSHOT_S) as client:
             client.init_swarm(
                 address, listen_address(address), force_new_cluster=True, swarm_spec=swarm_spec
@@ -164,7 +164,7 @@ def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
 
 
 class LocalBackupTools:
-    """Works on this machine; it connects to Consul and the Engine on first use."""
+    """Implements `BackupTools` on this machine; connects to Consul and the Engine on first use."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What backups of volumes need: restic, rsync, and the containers that write to a volume.
+"""Adapters for volume backups: restic, rsync, and the containers that write to a volume.
 
-Only the job in its transient unit uses these, so their calls may take hours.
+The agent's own process does not use them, so their calls may take hours.
 """

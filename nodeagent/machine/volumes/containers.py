@@ -15,9 +15,9 @@ from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
 from nodeagent.machine.network.api_errors import ApiError
 from nodeagent.machine.swarm.services import Mount, SwarmService
 
-MAX_OUTPUT_BYTES = 1 << 16  # of a command; one that prints more is printing its dump
+MAX_OUTPUT_BYTES = 1 << 16  # a dump command that prints more is printing the dump itself
 _FRAME_HEADER_BYTES = 8
-# Runs $1 so that it fails if any command of a pipe does. The dash of Debian 12 cannot.
+# Runs $1 so that it fails if any command in a pipeline fails. Debian 12's dash has no pipefail.
 _WITH_PIPEFAIL = """
 for shell in sh bash; do
     $shell -o pipefail -c : 2>/dev/null && exec $shell -o pipefail -c "$1"
@@ -85,7 +85,7 @@ class ListedContainer(JsonView):
         return str(self.labels.get("com.docker.swarm.service.name", ""))
 
     def as_service(self, labels: Mapping[str, str], volumes: Mapping[str, Volume]) -> SwarmService:
-        """Return a service with these labels and this container's mounts; workers can list none."""
+        """Build a service from these labels and this container's mounts, for use on workers."""
         mounts = []
         for mount in self.mounts:
             volume = volumes.get(mount.source, Volume())
@@ -103,7 +103,7 @@ class ListedContainer(JsonView):
 
 
 class VolumeEngine(DockerDaemon):
-    """The user's Engine. A container that has ended or is gone is no error for any method."""
+    """The user's Engine. No method treats a stopped or removed container as an error."""
 
     def __init__(self, socket: Path = paths.ENGINE_SOCKET) -> None:
         super().__init__(socket=socket, name="the Docker Engine")
@@ -136,7 +136,7 @@ class VolumeEngine(DockerDaemon):
                 client.pause(container_id)
 
     def unpause(self, container_ids: Iterable[str]) -> None:
-        """Try all of them, and then raise the last error."""
+        """Unpause all containers, even if some fail, and then raise the last error."""
         failure = None
         for container_id in container_ids:
             try:
@@ -154,9 +154,9 @@ class VolumeEngine(DockerDaemon):
             client.stop(container.id, timeout=round(timeout_s))
 
     def restart(self, container: ListedContainer) -> None:
-        """Have a container start anew, with new mounts.
+        """Restart a container, so that it mounts its volumes again.
 
-        A task is killed, because the Swarm may not replace one that ends with exit code 0.
+        A task is killed instead, because the Swarm may not replace a task that exits with code 0.
         """
         with self._call("restart a container of", JOIN_TIMEOUT_S) as client, _ignore_other_state():
             if container.service:
@@ -190,7 +190,7 @@ class VolumeEngine(DockerDaemon):
 
 @contextlib.contextmanager
 def _ignore_other_state() -> Iterator[None]:
-    """Ignore that a container is gone, or is not in the state that the request needs."""
+    """Ignore errors for a container that is gone, or is in the wrong state for the request."""
     try:
         yield
     except ApiError as error:

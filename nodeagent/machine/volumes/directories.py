@@ -1,7 +1,7 @@
-"""Looks at the directories of volumes, copies them with rsync, and exchanges them.
+"""Inspects the directories of volumes, copies them with rsync, and swaps them atomically.
 
-A container can put symbolic links anywhere in its volume, so none is followed. All functions take a
-single file in place of a directory, too, and raise HostError.
+A container can put symbolic links anywhere in its volume, so links are never followed. All
+functions also accept a single file in place of a directory, and raise HostError.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ class ChangedFile(NamedTuple):
 
 
 def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
-    """Return what was written, created or renamed after a time; a removal changes its directory.
+    """Return the files written, created or renamed since a time.
 
-    It goes by the time of the inode's last change, which no program can set.
+    A removal appears as a change of its directory. This uses the inode's ctime, which no program
+    can set.
     """
     return frozenset(
         ChangedFile(path, status.st_ctime_ns, status.st_blocks * _BLOCK_BYTES)
@@ -49,7 +50,7 @@ def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
 
 
 def mark_as_changed(files: Iterable[ChangedFile]) -> None:
-    """Update the time of their inodes' last change, and nothing else, so that restic reads them."""
+    """Update the ctime of these files, and nothing else, so that restic reads them again."""
     for file in files:
         with _as_host_error("touch", Path(file.path)):
             status = os.lstat(file.path)
@@ -57,21 +58,21 @@ def mark_as_changed(files: Iterable[ChangedFile]) -> None:
 
 
 def size(top: Path) -> int:
-    """Return the bytes that it takes on the disk."""
+    """Return the disk usage of a directory in bytes."""
     return sum(status.st_blocks * _BLOCK_BYTES for _, status in _walk(top))
 
 
 def content_size(top: Path) -> int:
-    """Return the bytes in its files, without their holes."""
+    """Return the size of a directory's files in bytes, not counting holes."""
     files = (status for _, status in _walk(top) if stat.S_ISREG(status.st_mode))
     return sum(min(status.st_size, status.st_blocks * _BLOCK_BYTES) for status in files)
 
 
 def created(path: Path) -> str:
-    """Return when it was created, in s since 1970; a rename does not change that.
+    """Return a directory's creation time, in seconds since 1970. A rename does not change it.
 
-    An inode's number would not do, since the next directory gets that of one that was removed. It
-    is taken only where the file system records no such time, as `0.NUMBER`.
+    The inode number would not identify a directory, because a new directory reuses the number of a
+    removed one. It is used, as `0.NUMBER`, only if the file system records no creation time.
     """
     status = ctypes.create_string_buffer(_STATX_BYTES)
     if ctypes.CDLL(None, use_errno=True).statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, status):
@@ -124,7 +125,7 @@ def copy(source: Path, into: Path, stale: Iterable[ChangedFile], timeout_s: floa
 
 
 def resolve(path: Path) -> Path:
-    """Return where a path leads; Docker follows the links in a bind mount's source, too."""
+    """Resolve a path's symbolic links, as Docker does for the source of a bind mount."""
     return Path(os.path.realpath(path))
 
 
@@ -133,18 +134,18 @@ def is_mount_point(path: Path) -> bool:
 
 
 def is_plain(path: Path) -> bool:
-    """Whether it is a directory or a regular file, and no link to one."""
+    """Whether a path is a directory or a regular file, and not a symbolic link."""
     return not path.is_symlink() and (path.is_dir() or path.is_file())
 
 
 def is_empty(path: Path) -> bool:
-    """Whether it is a directory with nothing in it."""
+    """Whether a path is an empty directory."""
     with _as_host_error("read", path):
         return path.is_dir() and not os.listdir(path)
 
 
 def inode(path: Path) -> int:
-    """Return the number of its inode, which a rename does not change; 0 if there is none."""
+    """Return a path's inode number, which a rename does not change; 0 if it does not exist."""
     with _as_host_error("read", path), contextlib.suppress(FileNotFoundError):
         return path.lstat().st_ino
     return 0

@@ -40,14 +40,14 @@ SPARSE_SINCE = (0, 15)  # `restore --sparse`
 UPDATE_SINCE = (0, 17)  # `restore --delete`, which also downloads only what differs
 SSH_KEY_FILE = "restic.ssh-key"
 KNOWN_HOSTS_FILE = "restic.known_hosts"
-# ssh is to ask nothing, and to end when the server is gone.
+# ssh must never prompt, and must exit if the server disappears.
 _SSH_OPTIONS = ("-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=20")
-_SOME_FILES_UNREAD = 3  # the exit code of a backup that has made its snapshot nevertheless
+_SOME_FILES_UNREAD = 3  # restic's exit code if it created the snapshot anyway
 _BUCKET_THEN_PATH = ("b2", "azure", "gs", "swift")  # their addresses are KIND:BUCKET:PATH
 _PACKAGES_BY_KIND = {"sftp": {"ssh": "openssh-client"}, "rclone": {"rclone": "rclone"}}
 _SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# How the kernel, SFTP, rest-server, S3, B2, Google, Azure and Swift say that a file is not there.
-# A failed DNS lookup has similar words, and so has S3's answer to an unknown access key.
+# How the kernel, SFTP, rest-server, S3, B2, Google, Azure and Swift report a missing file. A failed
+# DNS lookup and S3's answer to an unknown access key have similar wording.
 _NO_REPOSITORY = re.compile(
     r"(?i)repository does not exist|unable to open config file: (?!.*(lookup|dial tcp|access key))"
     r".*(no such file|does ?n[o']t exist|\b404\b|not ?found)"
@@ -69,7 +69,7 @@ class Snapshot(JsonView):
 
     @property
     def name(self) -> str:
-        """The name of the one file or directory that it has."""
+        """The name of the single file or directory that the snapshot contains."""
         return "".join(self._paths[:1]).rpartition("/")[2]
 
 
@@ -100,7 +100,7 @@ class _Lock(JsonView):
 
 @frozen_dataclass
 class Restic:
-    """A repository, and what opens it. Every method raises HostError."""
+    """A repository, with its password and credentials. Every method raises HostError."""
 
     address: str
     password: Secret
@@ -113,10 +113,13 @@ class Restic:
         restic_process.run
     )
 
-    # -- writing
+    # -- Writing
 
     def create(self) -> None:
-        """Only after NoRepository: up to 0.14, this replaces a repository that it cannot read."""
+        """Create the repository. Call this only after NoRepository.
+
+        Up to 0.14, restic overwrites a repository that it cannot read.
+        """
         self._run("init", timeout_s=OPEN_TIMEOUT_S)
 
     def remove_stale_locks(self) -> None:
@@ -137,13 +140,13 @@ class Restic:
         return _Lock(_parse_json(output)).is_stale
 
     def try_writing(self) -> None:
-        """Have restic write a lock, and remove it again."""
+        """Test write access, with a command that creates a lock and removes it again."""
         self._run("list", "snapshots", timeout_s=OPEN_TIMEOUT_S)
 
     def back_up(
         self, path: Path, host: str, at: float, tags: Iterable[str], parent_id: str = ""
     ) -> tuple[BackupResult, bool]:
-        """Store a file or directory under its last name; also return whether all could be read.
+        """Back up a file or directory under its base name; also return whether all was readable.
 
         Files that seem unchanged since the snapshot `parent_id` are not read again.
         """
@@ -169,10 +172,10 @@ class Restic:
         if not set(snapshot_ids).isdisjoint(self._list("snapshots")):  # it may exit with 0 then
             raise HostError("run", "restic forget", "the storage has not removed the snapshots")
 
-    # -- reading
+    # -- Reading
 
     def try_reading(self) -> None:
-        """Fail within OPEN_TIMEOUT_S if the storage is away; a transfer would keep trying."""
+        """Fail within OPEN_TIMEOUT_S if the storage is unreachable. A transfer keeps retrying."""
         self._list("locks")
 
     def snapshots(self) -> tuple[list[Snapshot], list[str]]:
@@ -189,12 +192,12 @@ class Restic:
         return snapshots, sorted(left_out)
 
     def size(self, snapshot_id: str) -> int:
-        """Return the bytes in the files of a snapshot, with their holes."""
+        """Return the size in bytes of the files in a snapshot, including holes."""
         output = self._run("stats", "--json", "--no-lock", snapshot_id, timeout_s=LIST_TIMEOUT_S)
         return _Statistics(_parse_json(_last_line(output))).size
 
     def check(self, part: int, parts: int) -> None:
-        """Check the repository's structure, and read one of so many parts of its data, from 1."""
+        """Check the repository's structure, and read one part of its data, counted from 1."""
         self._run("check", "--quiet", "--no-lock", f"--read-data-subset={part}/{parts}")
 
     def version(self) -> tuple[int, ...]:
@@ -202,21 +205,21 @@ class Restic:
         return version_numbers(found[0]) if found else ()
 
     def restore(self, snapshot_id: str, directory: Path, *more_options: str) -> None:
-        """Write the files, and read them again: 0.11 leaves out damaged data without a word."""
+        """Restore a snapshot and verify the files, because 0.11 silently skips damaged data."""
         options = ["--no-lock", "--verify", f"--target={directory}", *more_options]
         output = self._run("restore", *options, snapshot_id)
         if count := re.search(r"There were \d+ errors", output):  # 0.11 exits with 0 then
             raise CommandFailed("restic restore", 0, count[0].lower())
 
     def downloaded(self, snapshot_id: str, name: str) -> contextlib.AbstractContextManager[Path]:
-        """Yield a temporary copy, on this computer, of the file that a snapshot has."""
+        """Yield a temporary local copy of the file in a snapshot."""
         arguments = ("dump", "--no-lock", snapshot_id, f"/{name}")
         return temporary_file(name, lambda output: self._run_into(output, arguments))
 
-    # -- running
+    # -- Running restic
 
     def _list(self, kind: str) -> list[str]:
-        """Return the ids of the locks or the snapshots. It fails soon if the storage is away."""
+        """Return the ids of the locks or snapshots. Fails quickly if the storage is unreachable."""
         output = self._run("list", kind, "--no-lock", timeout_s=OPEN_TIMEOUT_S)
         return re.findall(r"^[0-9a-f]{64}$", output, re.MULTILINE)
 
@@ -247,7 +250,7 @@ class Restic:
         timeout_s: float = COMMAND_TIMEOUT_S,
         allowed_codes: Sequence[int] = (0,),
     ) -> int:
-        """Return the exit code. Every command passes here."""
+        """Run restic and return its exit code. Every restic command goes through this method."""
         name = f"restic {arguments[0]}"
         is_reading = "--no-lock" in arguments or arguments[0] == "version"
         if self.is_read_only and not is_reading:
@@ -263,7 +266,7 @@ class Restic:
     def _prepare(
         self, arguments: Sequence[str], directory: Path, timeout_s: float
     ) -> restic_process.Call:
-        """Secrets are in no argument, which all can read."""
+        """Build the call. Secrets are never passed as arguments, which every user can read."""
         files_directory = f"{paths.RESTIC_FILES_PREFIX}{secrets.token_hex(8)}"
         variables = {name: value.reveal() for name, value in self.variables.items()}
         used = self.files.keys() & {SSH_KEY_FILE, KNOWN_HOSTS_FILE, *variables.values()}
@@ -321,7 +324,7 @@ def _parse_json(output: str) -> object:
 
 
 def packages_for(address: str) -> dict[str, str]:
-    """Return the packages that restic needs for an address, by the program that each has."""
+    """Return the packages that restic needs for an address, by the program that each provides."""
     return {"restic": "restic", **_PACKAGES_BY_KIND.get(address.partition(":")[0], {})}
 
 
@@ -386,7 +389,7 @@ class _Outcome(JsonView):
 
 @frozen_dataclass
 class RemoteRestic:
-    """The restic of the machine with this login."""
+    """Runs restic on the machine with this SSH login, so that your computer does not need it."""
 
     shell: RemoteShell
     login: str
@@ -397,7 +400,7 @@ class RemoteRestic:
         return self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S).split()
 
     def run(self, call: restic_process.Call, output: IO[bytes]) -> restic_process.ResticOutcome:
-        """As `restic_process.run`; raises HostError. The secrets are in no argument."""
+        """Like `restic_process.run`, but over SSH; raises HostError. No argument has a secret."""
         script = inspect.getsource(restic_process) + _MAIN.format(call=json.dumps(call))
         with tempfile.TemporaryFile() as source:
             source.write(script.encode())

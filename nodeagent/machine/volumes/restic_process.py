@@ -1,7 +1,7 @@
-"""Runs one command of restic, with the files of its credentials in place while it runs.
+"""Runs one restic command, with its credential files in place for as long as it runs.
 
-The owner's computer sends this file to a machine that has nothing but restic (restic.py), so
-it needs only the standard library.
+Your computer sends this file to a machine on which only restic is installed (restic.py), so it must
+use only the standard library.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from typing import IO, TypedDict
 
 
 class Call(TypedDict):
-    """A command, and all that it needs."""
+    """A restic command, with its environment and its credential files."""
 
     command: list[str]
     environment: dict[str, str]
     directory: str  # the working directory
     timeout_s: float
-    files_directory: str  # is made for this call, and removed afterwards
+    files_directory: str  # created for this call, and removed afterwards
     files: dict[str, str]  # their texts, by their names in that directory
 
 
 class ResticOutcome(TypedDict):
-    """How a command has ended."""
+    """The exit code and the error output of a command."""
 
     exit_code: int | None  # None: it was killed at its timeout
     errors: str

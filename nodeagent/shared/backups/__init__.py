@@ -1,1 +1,11 @@
-"""What both a node and the owner's computer know of a backup: its name and its contents."""
+"""The parts of backups and restores that both the nodes and your computer use.
+
+- backup_names.py: the names of backup files and repositories, and the repositories' passwords.
+- contents.py: the contents of a cluster backup.
+- storage.py: the restic repositories, and the tags of their snapshots.
+- backup_volumes.py: which volumes are backed up, and which a restore needs.
+- choice.py: which backups a restore uses.
+- restore_source.py: the checks of a cluster backup before it is restored.
+- holds.py: the constraint that holds a service until its volumes are restored.
+- status_message.py: the status line about backups.
+"""

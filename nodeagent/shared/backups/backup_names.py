@@ -17,7 +17,7 @@ from collections.abc import Collection
 
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
-CLUSTER_REPOSITORY = "cluster"  # for the backups of the cluster itself; no node's name is like it
+CLUSTER_REPOSITORY = "cluster"  # holds the cluster backups; no node's repository has such a name
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
 
@@ -47,7 +47,7 @@ def taken_at(name: str) -> float | None:
 
 
 def backup_names(names: Collection[str]) -> list[str]:
-    """Return those of these file names that are backups, the oldest first."""
+    """Return the file names that are backups, oldest first."""
     times = {name: taken_at(name) for name in names}
     return [name for _, name in sorted((at, name) for name, at in times.items() if at is not None)]
 
@@ -56,10 +56,10 @@ def backup_names(names: Collection[str]) -> list[str]:
 
 
 def repository_name(node: str, secret: str) -> str:
-    """Return the name of the repository of the machine that has made this secret.
+    """Return the name of the repository of the machine that generated this secret.
 
-    A machine that is rebuilt under its name gets a new one, so that backups of its empty volumes
-    never displace those of its data.
+    A machine that is rebuilt under the same name receives a new repository, so that snapshots of
+    its empty volumes never displace the snapshots of its data.
     """
     return f"{node}-{hashlib.sha256(secret.encode('utf-8', 'replace')).hexdigest()[:16]}"
 
@@ -70,5 +70,5 @@ def password(secrets: ServerSecrets, repository: str) -> str:
 
 
 def lineage_id(swarm_id: str, restored_at: float) -> str:
-    """Return what tells a cluster from another one that was created or restored with its keys."""
+    """Return the id that distinguishes clusters created or restored with the same keys."""
     return hashlib.sha256(f"{swarm_id} {restored_at:.0f}".encode()).hexdigest()[:8]

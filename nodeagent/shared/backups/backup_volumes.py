@@ -43,14 +43,14 @@ def backup_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def backed_up_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return a service's mounts with data on one node; bind mounts only if its label asks."""
+    """Return a service's mounts with local data; bind mounts only if it has BINDS_LABEL."""
     labels = service.template.labels | service.labels
     has_binds = str(labels.get(BINDS_LABEL)).lower() == "true"
     return [each for each in local_mounts(service, shared) if has_binds or each.kind == "volume"]
 
 
 def is_source_of(source: str, name: str) -> bool:
-    """Whether a mount's source, which may have templates such as `{{.Task.Slot}}`, is this name."""
+    """Whether a mount's source matches a name; it may have templates like `{{.Task.Slot}}`."""
     if name == source or ".." in name.split("/"):
         return name == source
     literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
@@ -58,7 +58,7 @@ def is_source_of(source: str, name: str) -> bool:
 
 
 def is_single(service: SwarmService) -> bool:
-    """Whether it has one task, and so its data on one node at a time."""
+    """Whether a service has at most one task, and therefore its data on one node at a time."""
     return not service.is_global and service.replicas <= 1
 
 
@@ -99,13 +99,13 @@ def of_service(
 
 
 def active_names(repositories: Iterable[RepositoryRecord], name: str) -> set[str]:
-    """Return the volumes that the machine with this repository has had at its last backup."""
+    """Return the volumes that the machine with this repository had at its last backup."""
     volumes = [volume for each in repositories if each.name == name for volume in each.volumes]
     return {volume.name for volume in volumes if volume.is_active}
 
 
 def merged(restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
-    """Return one restore for those that share a volume of one machine."""
+    """Merge the restores that share a volume of the same machine."""
     found: list[VolumeRestore] = []
     for restore in restores:
         for other in [each for each in found if each.repository == restore.repository]:
@@ -125,12 +125,12 @@ def merged(restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
 
 
 def new_id(*parts: object) -> str:
-    """Return the id for a restore: every server that starts from the same parts gets the same."""
+    """Return an id for a restore. Every server derives the same id from the same parts."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:8]
 
 
 def of_cluster(backup: Backup, at: float) -> list[VolumeRestore]:
-    """Return the restores that a cluster needs that is restored at this time; they have no node."""
+    """Return the volume restores for a cluster that is restored at this time, without nodes."""
     manifest = backup.manifest
     of_nodes = {node.repository for node in manifest.nodes}
     restores = []
@@ -160,7 +160,7 @@ def of_cluster(backup: Backup, at: float) -> list[VolumeRestore]:
 def last_repositories(
     service: SwarmService, repositories: Iterable[RepositoryRecord], of_nodes: Collection[str]
 ) -> list[str]:
-    """Return where a service without tasks has had its data, if no record says so.
+    """Return the repositories that last had the data of a service without tasks or a record.
 
     `of_nodes` are the repositories of the machines that are not lost.
     """
@@ -183,7 +183,7 @@ def last_repositories(
 def missing_of_services(
     services: Iterable[SwarmService], backed_up: Sequence[str] = ()
 ) -> tuple[MissingVolume, ...]:
-    """Return the mounts whose data is lost with their node: all but those with these names."""
+    """Return the mounts whose data would be lost with their node: all not in `backed_up`."""
     found = []
     for service in sorted(services, key=lambda each: each.name):
         for mount in local_mounts(service):
@@ -193,7 +193,7 @@ def missing_of_services(
 
 
 def missing_in_swarm(host: Host, backed_up: Sequence[str] = ()) -> tuple[MissingVolume, ...] | None:
-    """Return those of the Swarm's services; None unless this is a manager that can list them."""
+    """Return the Swarm's volumes without a backup; None unless this manager can list services."""
     with contextlib.suppress(HostError):
         is_running = host.systemd.unit(paths.ENGINE_UNIT).is_active  # a request would start it
         info = host.engine.info() if is_running else None
@@ -203,7 +203,10 @@ def missing_in_swarm(host: Host, backed_up: Sequence[str] = ()) -> tuple[Missing
 
 
 def describe_missing(volumes: Sequence[MissingVolume] | None) -> str:
-    """Say that these are in no backup; "" if there are none. None stands for unknown ones."""
+    """Return the message that these volumes are in no backup; "" if there are none.
+
+    None means that the volumes are unknown.
+    """
     if volumes is None:
         return "volumes are in no backup"
     if not volumes:

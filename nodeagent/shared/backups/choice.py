@@ -1,12 +1,12 @@
-"""Chooses the backups that a restore takes, or says why its owner has to.
+"""Chooses the backups for a restore, or explains why the owner has to choose.
 
-The newest backup is not always the right one: it may be of a volume that was emptied, or of a
-rehearsal. So a choice comes with its doubts. Whoever restores has to refuse while there are any,
-and `refusal` then lists a command for each backup that may be meant. A time to the second, and a
-name after `--from`, are the owner's own choice and end the doubts that they decide.
+The newest backup is not always the right one: it may be a snapshot of an emptied volume, or come
+from a rehearsal. A choice therefore lists its ambiguities. The caller must refuse to restore while
+there are any, and `refusal` then lists a command for each candidate. An `--at` with seconds and a
+name after `--from` are explicit choices, which resolve the ambiguities that they apply to.
 
-Every restore chooses here: one on a server, a cluster's on the owner's computer before any machine
-is changed, and the same one again on its new servers. Nothing here has side effects.
+Every restore chooses here: a restore on a server, a cluster restore on your computer before any
+machine is changed, and the same restore again on its new servers. This module has no side effects.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
 from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
 
-#: A consistent backup is restored in place of a newer one that is not, up to this much newer.
+#: A consistent snapshot is preferred to an inconsistent one that is up to this much newer.
 PREFER_CONSISTENT_S = DAY_S
 MUCH_SMALLER = 0.5  # of an earlier backup's size
-CLOCK_TOLERANCE_S = 5 * MINUTE_S  # between two machines; a later backup is from the future
-SAME_ROUND_S = 10 * MINUTE_S  # `backup --now` takes all volumes and then the cluster in so long
-SHRINK_DOUBT_S = 30 * DAY_S  # a volume that has been smaller for longer is meant to be
+CLOCK_TOLERANCE_S = 5 * MINUTE_S  # between machines; anything later is dated in the future
+SAME_ROUND_S = 10 * MINUTE_S  # the time in which `backup --now` takes all its backups
+SHRINK_WARNING_S = 30 * DAY_S  # after this long, a volume's smaller size counts as intended
 MAX_OPTIONS = 5
 
-#: The forms of --at, each with the seconds that it stands for.
+#: The formats of --at, each with the length in seconds of the period that it specifies.
 _TIME_FORMATS = {"%Y-%m-%d": DAY_S, "%Y-%m-%d %H:%M": MINUTE_S, "%Y-%m-%d %H:%M:%S": 1}
 
 
@@ -44,11 +44,11 @@ class Selection:
     """The owner's `--at` and `--from`."""
 
     at: str = ""
-    sources: tuple[str, ...] = ()  # each NAME or NAME:VOLUME, of a node, a repository or a cluster
+    sources: tuple[str, ...] = ()  # each NAME or NAME:VOLUME; NAME is a node, repository or cluster
 
     @classmethod
     def parse(cls, at: str, sources: Iterable[str]) -> Selection:
-        """Return what the owner has typed, with each digit of the time; raises UsageError."""
+        """Return the selection with its time normalised; raises UsageError."""
         if not at:
             return cls("", tuple(sources))
         end, length_s = _parse_time(at)
@@ -57,7 +57,7 @@ class Selection:
 
     @property
     def end(self) -> float:
-        """The last second that `at` stands for; raises UsageError if it is no time."""
+        """The last second of the period that `at` specifies; raises UsageError if it is invalid."""
         return _parse_time(self.at)[0] if self.at else math.inf
 
     @property
@@ -66,14 +66,14 @@ class Selection:
 
     @property
     def words(self) -> list[str]:
-        """The options, as they are typed."""
+        """The selection as command-line options."""
         words = ["--at", self.at.removesuffix(" UTC").replace(" ", "T")] if self.at else []
         for source in self.sources:
             words += ["--from", source]
         return words
 
     def names(self, backup: VolumeBackup, volumes: Collection[str]) -> bool:
-        """Whether a source means this backup, in a restore of these volumes."""
+        """Whether a --from source selects this snapshot, in a restore of these volumes."""
         for source in self.sources:
             name, _, volume = source.partition(":")
             if name.lower() in (backup.node, backup.repository) and volume in ("", *volumes):
@@ -91,14 +91,14 @@ def _parse_time(text: str) -> tuple[float, int]:
 
 @frozen_dataclass
 class Option:
-    """One way to go on."""
+    """One candidate to offer to the owner, with the options that select it."""
 
     purpose: str  # completes "To restore …"
     selection: Selection
 
 
 def refusal(reasons: Iterable[str], options: Sequence[Option], command: Sequence[str]) -> str:
-    """Return the text that lists the options; `command` is what was typed, without a selection."""
+    """Return the error text that lists the candidates; `command` has no --at or --from."""
     lines = ["nothing was restored, because it is not certain which backup you mean:"]
     lines += [f"  {reason}" for reason in dict.fromkeys(reasons)]
     return "\n".join([*lines, *option_lines(options, command)])
@@ -116,7 +116,7 @@ def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[
 def choose_cluster(
     stored: StoredBackups, selection: Selection, now: float, command: Sequence[str]
 ) -> ClusterBackup:
-    """Return the backup to restore a cluster from; raises RefusedError. There has to be one."""
+    """Return the cluster backup to restore, or raise RefusedError. `stored` must have one."""
     named = [each for each in stored.cluster if each.lineage in selection.sources]
     candidates = named or stored.cluster
     in_time = [each for each in candidates if each.taken_at <= selection.end]
@@ -172,13 +172,13 @@ def _is_from_future(at: float, now: float) -> bool:
 
 
 def end_for_volumes(stored: StoredBackups, name: str, taken_at: float) -> float:
-    """Return up to when volumes belong to the cluster's backup with this name and time.
+    """Return the latest time of volume snapshots that belong with this cluster backup.
 
-    The volumes have a schedule of their own, so those of a cluster's last backup may be newer than
-    it. With an older one, the owner means to go back to its time.
+    Volumes have their own schedule, so snapshots newer than a cluster's last backup still belong
+    with it. With an older cluster backup, the owner intends to go back to that time.
     """
     own = next((each for each in stored.cluster if each.name == name), None)
-    if own is None:  # release 0.3.0 has sent it elsewhere
+    if own is None:  # release 0.3.0 sent it elsewhere
         is_last = all(each.taken_at <= taken_at + HOUR_S for each in stored.volumes)
     else:
         is_last = [each for each in stored.cluster if each.lineage == own.lineage][-1] == own
@@ -190,7 +190,7 @@ def end_for_volumes(stored: StoredBackups, name: str, taken_at: float) -> float:
 
 @frozen_dataclass
 class Run:
-    """The backups that a node has taken of some volumes in one run of its job."""
+    """The snapshots that a node took of some volumes in one run of its job."""
 
     backups: Mapping[str, VolumeBackup]  # by the volume's name
 
@@ -212,7 +212,7 @@ class Run:
 
 
 def directory_of(backup: VolumeBackup) -> tuple[str, str, str]:
-    """Return what two backups share if they are of one volume, which was not made anew between."""
+    """Return the identity of a snapshot's volume, which changes if the volume is recreated."""
     return backup.volume, backup.node if backup.created else backup.repository, backup.created
 
 
@@ -221,10 +221,11 @@ def is_much_smaller(backup: VolumeBackup, earlier: VolumeBackup) -> bool:
 
 
 def runs(backups: Sequence[VolumeBackup]) -> list[Run]:
-    """Return the runs in backups of one repository, which are given the oldest first.
+    """Group the snapshots of one repository, given oldest first, into runs.
 
-    A backup is left out if one that was copied at the same instant is missing, or a database could
-    get the log of another hour. Without serials, a run ends where a volume comes again.
+    A snapshot is omitted if another one that was copied at the same instant is missing. Otherwise a
+    database could be restored with a log from a different time. Without serials, a new run starts
+    where a volume appears again.
     """
     names = {each.volume for each in backups}
     present = {(each.volume, each.taken_at, each.consistency) for each in backups}
@@ -244,8 +245,8 @@ def runs(backups: Sequence[VolumeBackup]) -> list[Run]:
 
 
 @frozen_dataclass
-class Doubt:
-    """A reason why the chosen backup may not be meant, and the one that may."""
+class Ambiguity:
+    """A reason why the chosen snapshot may be the wrong one, and the alternative."""
 
     reason: str
     since: float = math.inf  # the time of the first backup that it concerns
@@ -254,10 +255,10 @@ class Doubt:
 
 @frozen_dataclass
 class Choice:
-    """A restore with its backups; without them, if some of its volumes have none."""
+    """A restore with its chosen snapshots, or without any if some of its volumes have none."""
 
     restore: VolumeRestore
-    doubts: Sequence[Doubt] = ()
+    ambiguities: Sequence[Ambiguity] = ()
     missing: Sequence[str] = ()  # the names of those volumes
     skipped: Sequence[Option] = ()  # a newer backup that is not consistent
 
@@ -268,12 +269,12 @@ class Choice:
 
 @frozen_dataclass
 class Chooser:
-    """Chooses among the backups of volumes in the storage."""
+    """Chooses among the volume snapshots in the storage."""
 
     stored: StoredBackups
     selection: Selection
     now: float
-    own_repositories: Collection[str]  # those of another cluster are taken only if they are named
+    own_repositories: Collection[str]  # other repositories are used only if --from specifies them
     services: Mapping[str, SwarmService]  # all of the cluster, by name
     default_end: float = math.inf  # if the selection has no time
     recorded: Collection[str] = ()  # the volumes for which a restore's repository is not a guess
@@ -281,7 +282,7 @@ class Chooser:
     def choose(self, restore: VolumeRestore) -> Choice:
         """Choose one run for all of a restore's volumes; raises HostError.
 
-        The repository of the machine that has had them last comes first, if it has such a run.
+        The repository of the machine that last had the volumes is preferred, if it has such a run.
         """
         names = [volume.stored_name for volume in restore.volumes]
         candidates = self._candidates(restore)
@@ -295,14 +296,14 @@ class Chooser:
             return self._without_run(restore, own)
         chosen = [replace(each, backup=run.backups[each.stored_name]) for each in restore.volumes]
         in_time = [each for each in named or candidates if each.taken_at <= self._end]
-        doubts = [] if self.selection.is_exact else list(map(Doubt, self.stored.problems))
-        doubts += self._future(run, own)
+        ambiguities = [] if self.selection.is_exact else list(map(Ambiguity, self.stored.problems))
+        ambiguities += self._future(run, own)
         for backup in run.backups.values():
             is_in_use = backup.repository == restore.repository
-            doubts += self._other_volumes(backup, in_time, is_in_use=is_in_use)
-            doubts += self._much_smaller(backup, in_time)
+            ambiguities += self._other_volumes(backup, in_time, is_in_use=is_in_use)
+            ambiguities += self._much_smaller(backup, in_time)
         skipped = list(self._skipped(run, in_time))
-        return Choice(replace(restore, volumes=tuple(chosen)), doubts, skipped=skipped)
+        return Choice(replace(restore, volumes=tuple(chosen)), ambiguities, skipped=skipped)
 
     def _skipped(self, chosen: Run, backups: Sequence[VolumeBackup]) -> Iterator[Option]:
         own = runs([each for each in backups if each.repository == chosen.repository])
@@ -316,7 +317,7 @@ class Chooser:
         return self.selection.end if self.selection.at else self.default_end
 
     def _candidates(self, restore: VolumeRestore) -> list[VolumeBackup]:
-        """Return the backups with its volumes' names, but for those of other tasks' volumes."""
+        """Return the snapshots with the restore's volume names, except other tasks' volumes."""
         names = {volume.stored_name for volume in restore.volumes}
         backups = [each for each in self.stored.volumes if each.volume in names]
         backups = [each for each in backups if self._is_offered(each, restore)]
@@ -337,7 +338,11 @@ class Chooser:
         ]
 
     def _is_offered(self, backup: VolumeBackup, restore: VolumeRestore) -> bool:
-        """A backup with a role has to be named: a stray copy by --from, any other by its second."""
+        """Whether a snapshot is a candidate.
+
+        A snapshot with a role must be selected explicitly: a stray copy with --from, and any other
+        with its exact time.
+        """
         if backup.role in ("replaced", "precopy"):
             return self.selection.is_exact and backup.taken_at == self._end
         is_named = self.selection.names(backup, restore.names)
@@ -356,7 +361,11 @@ class Chooser:
         return best.get(preferred, newest)
 
     def _last_run(self, in_order: Sequence[Run]) -> Run:
-        """Without a time, the order in which they were taken counts, since a clock can be wrong."""
+        """Return the last run, preferring a recent consistent one.
+
+        Without a time limit, runs are ordered by when they really happened, and not by their
+        timestamps, because a clock can be wrong.
+        """
         if self._end < math.inf:
             in_order = sorted(in_order, key=lambda run: run.taken_at)
         last = in_order[-1]
@@ -369,62 +378,64 @@ class Chooser:
         return last
 
     def _without_run(self, restore: VolumeRestore, own: Sequence[VolumeBackup]) -> Choice:
-        """Say which volumes have no backup; its doubts have the backups that they do have."""
+        """Return a choice that lists the volumes without a snapshot, and the alternatives."""
         in_time = {each.volume for each in own if each.taken_at <= self._end}
         missing = [each.name for each in restore.volumes if each.stored_name not in in_time]
         names = [volume.stored_name for volume in restore.volumes]
         unlimited = replace(self, selection=Selection(), default_end=math.inf)
-        doubts = []
+        ambiguities = []
         for repository in sorted({each.repository for each in self.stored.volumes}):
             backups = [each for each in self.stored.volumes if each.repository == repository]
             backups = [each for each in backups if each.volume in names and not each.role]
             if run := unlimited._best_run(backups, names):
-                doubts.append(Doubt("", instead=run.backups[names[0]]))
-        return Choice(restore, doubts, missing or restore.names[1:] or restore.names)
+                ambiguities.append(Ambiguity("", instead=run.backups[names[0]]))
+        return Choice(restore, ambiguities, missing or restore.names[1:] or restore.names)
 
-    def _future(self, run: Run, own: Sequence[VolumeBackup]) -> Iterator[Doubt]:
+    def _future(self, run: Run, own: Sequence[VolumeBackup]) -> Iterator[Ambiguity]:
         if self.selection.is_exact or not _is_from_future(run.taken_at, self.now):
             return
         name = min(run.backups)
         past = [each for each in own if not _is_from_future(each.taken_at, self.now)]
         other = self._best_run(past, run.backups, run.repository)
         reason = f"the newest backup of {name} is dated {format_time(run.taken_at)}, in the future"
-        yield Doubt(reason, instead=other.backups[name] if other else None)
+        yield Ambiguity(reason, instead=other.backups[name] if other else None)
 
     def _other_volumes(
         self, chosen: VolumeBackup, backups: Sequence[VolumeBackup], *, is_in_use: bool
-    ) -> Iterator[Doubt]:
-        """Yield a doubt for each other volume of its name, the one with the newest backup first.
+    ) -> Iterator[Ambiguity]:
+        """Yield an ambiguity for each other volume of the same name, newest snapshot first.
 
-        What a restore has made takes the place of those that were there before. A copy that a task
-        has created on another node, while the recorded node had the volume, is a stray.
+        A restored volume supersedes the volumes that existed before it. A copy that a task created
+        on another node, while the recorded node had the volume, is a stray.
         """
         by_directory: dict[tuple[str, str, str], list[VolumeBackup]] = {}
         for backup in backups:
             if backup.volume == chosen.volume:
                 by_directory.setdefault(directory_of(backup), []).append(backup)
         own = by_directory.pop(directory_of(chosen), [chosen])
-        since, made_at = min(each.taken_at for each in own), _made_at(own)
+        since, created_at = min(each.taken_at for each in own), _created_at(own)
         others = sorted(by_directory.values(), key=lambda each: -each[-1].taken_at)
         for other in sorted(others, key=lambda each: each[-1].repository != chosen.repository):
             last = other[-1]
             is_same_repository = last.repository == chosen.repository
-            is_later = not (is_same_repository or last.is_restored) and _made_at(other) > made_at
+            is_later = (
+                not (is_same_repository or last.is_restored) and _created_at(other) > created_at
+            )
             if is_later and is_in_use and chosen.volume in self.recorded:
                 continue
-            has_ended = is_same_repository or last.taken_at < made_at
-            is_older = has_ended or (is_in_use and _made_at(other) < made_at)
+            has_ended = is_same_repository or last.taken_at < created_at
+            is_older = has_ended or (is_in_use and _created_at(other) < created_at)
             if (self.selection.is_exact and has_ended) or (chosen.is_restored and is_older):
                 continue
             if is_same_repository or last.node == chosen.node:
                 reason = f"{chosen.volume} on {chosen.node} was made anew"
             else:
                 reason = f"both {last.node} and {chosen.node} have had a volume {chosen.volume}"
-            yield Doubt(reason, since, last)
+            yield Ambiguity(reason, since, last)
 
     def _much_smaller(
         self, chosen: VolumeBackup, backups: Sequence[VolumeBackup]
-    ) -> Iterator[Doubt]:
+    ) -> Iterator[Ambiguity]:
         if self.selection.is_exact:
             return
         own = [each for each in backups if directory_of(each) == directory_of(chosen)]
@@ -432,41 +443,45 @@ class Chooser:
         larger = [at for at, each in enumerate(own) if is_much_smaller(chosen, each)]
         if larger:
             before, after = own[larger[-1]], own[larger[-1] + 1]
-            if chosen.taken_at - max(before.taken_at, after.taken_at) > SHRINK_DOUBT_S:
+            if chosen.taken_at - max(before.taken_at, after.taken_at) > SHRINK_WARNING_S:
                 return
             sizes = f"from {format_size(before.size)} to {format_size(chosen.size)}"
-            yield Doubt(
+            yield Ambiguity(
                 f"{chosen.volume} on {chosen.node} has shrunk {sizes}", after.taken_at, before
             )
 
-    # -- the ways on
+    # -- Candidates to offer
 
     def options(self, choices: Sequence[Choice]) -> list[Option]:
-        """Return the ways on for choices with doubts: other backups, and last the chosen ones."""
+        """Return the candidates for ambiguous choices: the alternatives, then the chosen ones."""
         options: dict[Selection, Option] = {}
-        doubts = [doubt for choice in choices for doubt in choice.doubts]
+        ambiguities = [ambiguity for choice in choices for ambiguity in choice.ambiguities]
         for choice in choices:
-            others = [self._restorable(each.instead, choice) for each in choice.doubts]
+            others = [self._restorable(each.instead, choice) for each in choice.ambiguities]
             for backups in filter(None, others):
                 backup = backups[0]
-                limits = [doubt.since for doubt in doubts if doubt.since > backup.taken_at]
+                limits = [
+                    ambiguity.since
+                    for ambiguity in ambiguities
+                    if ambiguity.since > backup.taken_at
+                ]
                 at = self._end_of_round(backup, choice, min(limits, default=math.inf))
                 selection = self._selecting(at, [(choice, backup)], len(choices))
                 options.setdefault(selection, Option(_describe(backups), selection))
         listed = list(options.values())[:MAX_OPTIONS]
         chosen = [(choice, choice.backups[0]) for choice in choices if choice.backups]
-        doubtful = [(choice, backup) for choice, backup in chosen if choice.doubts]
-        if not doubtful:
+        ambiguous = [(choice, backup) for choice, backup in chosen if choice.ambiguities]
+        if not ambiguous:
             return listed
         times = [backup.taken_at for choice in choices for backup in choice.backups]
         times += [each.taken_at for each in self.stored.cluster if each.taken_at <= self._end][-1:]
-        newest = self._selecting(max(times), doubtful, len(choices))
-        taken = replace(self, selection=newest).choose(doubtful[0][0].restore).backups
-        purpose = f"{_describe(taken or doubtful[0][0].backups)} anyway"
+        newest = self._selecting(max(times), ambiguous, len(choices))
+        taken = replace(self, selection=newest).choose(ambiguous[0][0].restore).backups
+        purpose = f"{_describe(taken or ambiguous[0][0].backups)} anyway"
         return [*listed, Option(purpose, newest)]
 
     def _restorable(self, backup: VolumeBackup | None, choice: Choice) -> list[VolumeBackup]:
-        """Return this backup's run, or an earlier one of its volume if that was not completed."""
+        """Return this snapshot's run, or an earlier run of its volume if that is incomplete."""
         if backup is None:
             return []
         selection = Selection(exact_time(backup.taken_at), (backup.repository,))
@@ -474,7 +489,7 @@ class Chooser:
         return found if directory_of(backup) in map(directory_of, found) else []
 
     def _end_of_round(self, backup: VolumeBackup, choice: Choice, limit: float) -> float:
-        """Return the time of the last backup of anything else that was taken along with this."""
+        """Return the time of the last other backup that was taken together with this snapshot."""
         names = {volume.stored_name for volume in choice.restore.volumes}
         limit = min(limit, backup.taken_at + SAME_ROUND_S)
         others = [each.taken_at for each in self.stored.cluster]
@@ -488,15 +503,15 @@ class Chooser:
     def _selecting(
         self, at: float, wanted: Sequence[tuple[Choice, VolumeBackup]], restores: int
     ) -> Selection:
-        """Return a selection that takes these backups: this time, and a source if that is needed.
+        """Return the options that select these snapshots: this time, and --from if necessary.
 
-        A backup that is not consistent is taken only at its own second.
+        An inconsistent snapshot is selected only by its own exact time.
         """
         for time_ in dict.fromkeys([at, *(backup.taken_at for _, backup in wanted)]):
             selection = replace(self.selection, at=exact_time(time_))
             for choice, backup in wanted:
                 again = replace(self, selection=selection).choose(choice.restore)
-                if again.doubts or backup not in again.backups:
+                if again.ambiguities or backup not in again.backups:
                     volume = f":{choice.restore.names[0]}" if restores > 1 else ""
                     others = [s for s in selection.sources if self._is_for_others(s, choice)]
                     sources = (*others, f"{backup.repository}{volume}")
@@ -512,12 +527,14 @@ class Chooser:
         return not any(alone.names(backup, names) for backup in backups)
 
 
-def ways_without(chosen: Choice, selection: Selection) -> Iterator[tuple[str, list[str]]]:
-    """Yield the options that go on where volumes have no backup, each after what it does."""
+def alternatives_for_missing(
+    chosen: Choice, selection: Selection
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield a description and options for each way to proceed if volumes have no snapshot."""
     restore = chosen.restore
     node = ["--node", restore.node] if restore.node else []
     others = sorted(
-        filter(None, (each.instead for each in chosen.doubts)), key=lambda b: -b.taken_at
+        filter(None, (each.instead for each in chosen.ambiguities)), key=lambda b: -b.taken_at
     )
     for backup in others[:MAX_OPTIONS]:
         other = Selection(exact_time(backup.taken_at), (backup.repository,))
@@ -537,13 +554,13 @@ def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -
     lines = [
         f"nothing was changed: there is no backup of {' and '.join(chosen.missing)}{when}{together}"
     ]
-    for purpose, words in ways_without(chosen, selection):
+    for purpose, words in alternatives_for_missing(chosen, selection):
         lines += [purpose, f"  {shlex.join([*command, *words])}"]
     return "\n".join(lines)
 
 
-def _made_at(backups: Sequence[VolumeBackup]) -> float:
-    """Return when the volume with these backups was made, or else the time of its first backup."""
+def _created_at(backups: Sequence[VolumeBackup]) -> float:
+    """Return when these snapshots' volume was created, or else the time of its first snapshot."""
     first = min(backup.taken_at for backup in backups)
     with contextlib.suppress(ValueError):
         if float(backups[0].created) >= 1:  # some file systems do not record it
@@ -560,7 +577,7 @@ def _describe(backups: Sequence[VolumeBackup]) -> str:
 
 
 def check_sources(stored: StoredBackups, selection: Selection) -> None:
-    """Raise UsageError for a source that has no backup, and would be ignored."""
+    """Raise UsageError for a --from source without backups, which would otherwise be ignored."""
     known = {each.lineage for each in stored.cluster} | set(stored.failures)
     known |= {name for each in stored.volumes for name in (each.node, each.repository)}
     for source in selection.sources:

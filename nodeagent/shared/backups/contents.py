@@ -1,6 +1,7 @@
-"""The contents of a backup, and how it is opened.
+"""The contents of a cluster backup, and how to decrypt and parse them.
 
-Every later release has to read these parts, so add to them and never change them.
+Every later release must be able to read these parts. Add new parts and fields, but never change
+existing ones.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class BackupManifest:
     # Release 0.3.0 and earlier ones wrote none of these; `read` takes them from Consul's snapshot.
     lineage: str = ""  # see `lineage_id`
     restored_at: json_records.Seconds = 0.0  # when that cluster was restored; 0: it was created
-    repositories: tuple[RepositoryRecord, ...] = ()  # those with volumes, also of lost machines
+    repositories: tuple[RepositoryRecord, ...] = ()  # all with volumes, including lost machines'
     shared: Mapping[str, SharedStorage] = field(default_factory=dict)  # by the node's name
 
     @property
@@ -95,10 +96,10 @@ def index_by_name(listed: JsonObject, kind: str) -> dict[str, JsonObject]:
 
 
 def encryption_key(secrets: Secrets | None, pki: Pki) -> bytes:
-    """Return the key that encrypts backups; without security it is a well-known one.
+    """Return the key that encrypts backups. Without security, it is a well-known key.
 
-    It is derived from the cluster key, which no rotation changes. So the owner's first secrets.json
-    opens all backups.
+    It is derived from the cluster key, which is never rotated. The owner's first secrets.json
+    therefore decrypts all backups.
     """
     if isinstance(secrets, ServerSecrets):
         return pki.derive(secrets.cluster_key, "backups")
@@ -106,7 +107,7 @@ def encryption_key(secrets: Secrets | None, pki: Pki) -> bytes:
 
 
 def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -> Backup:
-    """Open a backup, and unpack the files of `backups.before` to `into` if that is given.
+    """Decrypt a backup, and unpack the files of `backups.before` to `into` if that is given.
 
     Raises RefusedError and HostError.
     """
@@ -134,7 +135,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
 def _completed(
     manifest: BackupManifest, snapshot: bytes, store: SwarmStore | None
 ) -> BackupManifest:
-    """Return the manifest of an earlier release with what that has only in Consul's keys."""
+    """Complete an earlier release's manifest with the values from Consul's snapshot."""
     keys = KvKeys(f"nodeagent/{manifest.cluster}/")
     values = file_format.snapshot_json_values(snapshot, keys.prefix)
     restored = RestoreRecord.parse(values.get(keys.restored, ""))

@@ -1,4 +1,4 @@
-"""The constraint that holds a service until its volumes are restored, and what is said about it."""
+"""The constraint that holds a service until its volumes are restored, and the related advice."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def is_held(service: SwarmService) -> bool:
 
 
 def directory_name(cluster: Cluster) -> str:
-    """Return what the owner calls the cluster's directory. A server takes that word, too."""
+    """Return the default name of the cluster directory, which servers accept in commands too."""
     return f"{cluster.cluster}/{REHEARSAL_DIRECTORY}" if cluster.rehearsal else cluster.cluster
 
 
@@ -46,7 +46,7 @@ def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode])
 
 
 def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint]:
-    """Return the owner's constraints that a node does not meet, even if it gets the volumes."""
+    """Return the owner's constraints that a node would not meet even if it had the volumes."""
     ours = {constraint(service.name), *map(location_constraint, single_volumes(service))}
     return [
         each
@@ -70,7 +70,7 @@ def stack_file_advice(service: str, replaced: Sequence[str], pin: str) -> str:
 
 
 def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
-    """Return the commands after which a service can run on a node with its volumes."""
+    """Return the commands that allow a service to run on the node with its volumes."""
     commands, others = [], []
     for each in unmet_constraints(service, node):
         if each.key.startswith(NODE_LABELS) and each.wants_equal:
@@ -96,9 +96,9 @@ def free_node(
     nodes: Sequence[SwarmNode],
     restores: Iterable[VolumeRestore],
 ) -> str:
-    """Return a node for volumes that have none, if possible one on which their services can run.
+    """Return a target node for a restore, preferably one on which its services can run.
 
-    It is "" if each node gets another volume of the same name.
+    Returns "" if every node already receives another volume of the same name.
     """
     others = [each for each in restores if each.state != "ended" and each.id != restore.id]
     taken = {each.node for each in others if set(each.names) & set(restore.names)}
@@ -108,7 +108,7 @@ def free_node(
 
 
 def time_before(restore: VolumeRestore) -> str:
-    """Return the value of --at for the backups before those of a restore."""
+    """Return the value of --at that selects the snapshots preceding those of a restore."""
     return exact_time(min(each.backup.taken_at for each in restore.volumes if each.backup) - 1)
 
 
@@ -119,7 +119,7 @@ def fix(
     restores: Sequence[VolumeRestore],
     directory: str,
 ) -> str:
-    """Return the command that brings the volumes of a restore which waits, or has failed."""
+    """Return the command that completes a waiting or failed restore."""
     subject = restore.services[0] if restore.services else f"volume/{restore.names[0]}"
     if restore.is_damaged:
         return command(directory, subject, "--at", time_before(restore), "--node", restore.node)
@@ -138,7 +138,7 @@ def describe(
     restores: Sequence[VolumeRestore],
     directory: str,
 ) -> Iterator[str]:
-    """Yield a sentence for each service that is held: what it waits for, and the ways on."""
+    """Yield a sentence for each held service: what it is waiting for, and the next steps."""
     for service in sorted(services, key=lambda each: each.name):
         name = service.name
         own = [each for each in restores if each.holds_services and name in each.services]

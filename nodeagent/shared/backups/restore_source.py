@@ -15,7 +15,7 @@ from nodeagent.spec.cluster_secrets import ServerSecrets, load, parse
 
 @frozen_dataclass
 class RestoreSource:
-    """A backup on the owner's computer."""
+    """A decrypted cluster backup on your computer, and how to restore it."""
 
     path: Path
     sha256: str
@@ -28,7 +28,7 @@ class RestoreSource:
 def open_local_file(
     path: Path, cluster: str, secrets_file: Path | None, tools: BackupTools, files: Files, pki: Pki
 ) -> RestoreSource:
-    """Open a backup with the owner's keys; raises RefusedError, and HostError."""
+    """Decrypt a backup with the owner's keys; raises RefusedError and HostError."""
     keys = None
     if secrets_file is not None and files.exists(secrets_file):
         loaded = load(secrets_file, "server", files, pki)

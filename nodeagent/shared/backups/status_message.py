@@ -24,7 +24,7 @@ def message(summary: BackupSummary, now: float) -> str:
 
 
 def describe_expiring(summary: BackupSummary, now: float) -> str:
-    """Say what a smaller `backups.size` is going to delete, and how to prevent that."""
+    """Describe what a reduced `backups.size` is going to delete, and how to prevent that."""
     backups = "1 backup" if summary.expiring == 1 else f"{summary.expiring} backups"
     left = format_duration(max(summary.expires_at - now, 0))
     return f"the smaller backups.size deletes {backups} in {left}, unless you raise it again"

@@ -29,10 +29,10 @@ from nodeagent.spec.cluster_secrets import ServerSecrets
 
 CONSISTENT: Consistency = "consistent"
 DUMP: Consistency = "dump"
-MAX_PARALLEL = 3  # restic takes 60 MB and half a second of a processor to open a repository
+MAX_PARALLEL = 3  # restic needs 60 MB and half a second of CPU time to open a repository
 PREFIX = "restic."
 VARIABLES_FILE = "restic.env"
-MAX_CHARACTERS = 64_000  # of all files together; each node gets them in one key of Consul
+MAX_CHARACTERS = 64_000  # of all `restic.*` files together; a node receives them in one Consul key
 _RESTORED = "restored"
 _REPOSITORY_NAME = re.compile(r"[a-z0-9][\w.-]*-[0-9a-f]{16}", re.ASCII)
 _ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(["']?)([^\0]*)\2""", re.ASCII)
@@ -47,27 +47,27 @@ class ClusterBackup:
     taken_at: float
     size: int  # in bytes
     node: str
-    lineage: str  # see `lineage_id`; "" until a backup of release 0.3.0 is opened
+    lineage: str  # see `lineage_id`; "" until a backup of release 0.3.0 is decrypted
     restored_at: float = 0.0  # when its cluster was restored; 0: that was created
-    serial: int = 0  # as that of a volume's backup
+    serial: int = 0  # as `VolumeBackup.serial`
     repositories: tuple[str, ...] = ()  # those that its cluster knew
 
 
 @frozen_dataclass
 class StoredBackups:
-    """What the storage has."""
+    """The backups found in the storage."""
 
     cluster: Sequence[ClusterBackup] = ()
     volumes: Sequence[VolumeBackup] = ()
     problems: Sequence[str] = ()  # a sentence for each thing that cannot be read
-    failures: Mapping[str, str] = field(default_factory=dict)  # why a whole repository cannot
+    failures: Mapping[str, str] = field(default_factory=dict)  # errors of unreadable repositories
 
 
 # -- Snapshot tags
 
 
 def volume_tags(backup: VolumeBackup) -> list[str]:
-    """Return a snapshot's tags. It is consistent only with that tag, which can come later."""
+    """Return a snapshot's tags. The tag that marks it as consistent can also be added later."""
     values: dict[str, Iterable[object]] = {
         "volume": [backup.volume],
         "with": backup.stored_with,
@@ -139,7 +139,7 @@ def volume_backups(repository: str, snapshots: Iterable[Snapshot]) -> list[Volum
 
 
 def _with_directory(backup: VolumeBackup, later: VolumeBackup | None) -> VolumeBackup:
-    """A backup of release 0.3.0 is of the same directory as a later one, if that existed then."""
+    """Attribute a snapshot of release 0.3.0 to a later one's directory, if that existed then."""
     with contextlib.suppress(ValueError):
         if not backup.created and later and float(later.created) < backup.taken_at + 1:
             return replace(backup, created=later.created, services=later.services)
@@ -164,7 +164,7 @@ def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:
 
 
 def with_credentials(address: str, credentials: Mapping[str, str]) -> Restic:
-    """Return what `repository_below` needs for the storage at an address; raises HostError."""
+    """Return the storage at an address, for `repository_below`; raises HostError."""
     try:
         text = credentials.get(VARIABLES_FILE, "")
         variables = parse_variables(text, VARIABLES_FILE)
@@ -179,11 +179,11 @@ def repository_below(storage: Restic, name: str, password: str) -> Restic:
 
 @frozen_dataclass
 class Storage:
-    """All repositories, for somebody who has the cluster's key. Its methods raise HostError."""
+    """Access to all repositories, with the cluster key. Its methods raise HostError."""
 
     restic: Restic  # as `with_credentials` returns it
     keys: ServerSecrets = field(repr=False)
-    read_backup: Callable[[Path], Backup]  # raises RefusedError for a file that cannot be opened
+    read_backup: Callable[[Path], Backup]  # raises RefusedError if it cannot decrypt a file
 
     def repository(self, name: str) -> Restic:
         return repository_below(self.restic, name, password(self.keys, name))
@@ -195,9 +195,10 @@ class Storage:
             yield path
 
     def read_cluster(self, *, is_complete: bool = True) -> StoredBackups:
-        """Return the cluster's backups, the oldest first.
+        """Return the cluster backups, oldest first.
 
-        Those of release 0.3.0 have no tags, and are downloaded if the list `is_complete`.
+        Backups of release 0.3.0 have no tags. With `is_complete`, they are downloaded to read that
+        information.
         """
         try:
             snapshots, unreadable = self.repository(CLUSTER_REPOSITORY).snapshots()
@@ -214,7 +215,7 @@ class Storage:
         return StoredBackups([each for each in opened if not isinstance(each, str)], (), problems)
 
     def _opened(self, backup: ClusterBackup) -> ClusterBackup | str:
-        """Return a backup with all that tags would say, or else why it cannot be opened."""
+        """Return a backup with the information that tags would give, or why it cannot be read."""
         if backup.lineage:
             return backup
         try:
@@ -245,7 +246,7 @@ class Storage:
     def _read_repository(self, name: str) -> StoredBackups:
         try:
             snapshots, unreadable = self.repository(name).snapshots()
-        except NoRepository:  # its machine has had no volumes, or the owner has deleted it
+        except NoRepository:  # its machine never had volumes, or the owner deleted it
             return StoredBackups()
         except HostError as error:
             problem = f"the repository {name} cannot be read: {error.cause}"
@@ -273,7 +274,7 @@ def repositories_named(stored: StoredBackups) -> set[str]:
 
 
 def parse_variables(text: str, file: str) -> dict[str, Secret]:
-    """Return the variables in lines of NAME=VALUE; raises SpecError, which shows no value."""
+    """Parse the NAME=VALUE lines of restic.env; raises SpecError, which never shows a value."""
     variables = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
         if not line or line.startswith("#"):

@@ -15,7 +15,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Key, Seconds
 
 BEFORE_COMMAND = "backups.before"
-OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
+OVERDUE_FACTOR = 3  # a backup is overdue after this many times `backups.every`
 MIN_OVERDUE_S = 1800.0
 ClaimedWork = Literal["", "backup", "restore consul", "restore swarm"]
 
@@ -35,7 +35,7 @@ class BackupFailure:
     """The last failed attempt at something that has not succeeded since."""
 
     at: Seconds
-    # Only servers have it: agent/features/cluster_backups/schedule.py.
+    # Only servers can read the real error: see agent/features/cluster_backups/schedule.py.
     error: Annotated[str, Key("words")]
 
 
@@ -45,7 +45,7 @@ class BackupIndex:
 
     backups: tuple[StoredBackup, ...] = ()  # the oldest first
     taken_at: Seconds = 0.0  # of the newest backup
-    sent_at: Seconds = 0.0  # when the newest backup that has left the cluster was taken
+    sent_at: Seconds = 0.0  # when the newest off-site backup was taken
     replica_holders: Annotated[tuple[str, ...], Key("keepers")] = ()  # workers that store copies
     # The key is `backups.before`, `backups.send`, or the name of a server whose backup failed.
     failures: Mapping[str, BackupFailure] = field(default_factory=dict)
@@ -85,7 +85,7 @@ class FormerNode:
     availability: str = "active"
     labels: Mapping[str, str] = field(default_factory=dict)
     tokens: tuple[str, ...] = ()  # the descriptions of a worker's ACL tokens
-    repository: str = ""  # the name of the one with its volumes
+    repository: str = ""  # the name of its restic repository
     services_with_data: tuple[str, ...] = ()  # whose volumes it has; none without a repository
 
 
@@ -104,7 +104,8 @@ class RestoreRecord:
     # The Consul node ids of the machines that have returned, or replace a former node.
     assigned: Annotated[tuple[str, ...], Key("seated")] = ()
     workers: tuple[str, ...] = ()  # the Swarm node ids of the backup's workers; 0.2.0 writes none
-    stopped: tuple[str, ...] = ()  # the services that wanted tasks at the backup, and ran none
+    # The services that should have been running at the backup, but were not.
+    stopped: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, text: str) -> RestoreRecord | None:
@@ -145,7 +146,7 @@ class BackupSummary:
 
 @frozen_dataclass
 class RestoreProgress:
-    """How far the restore has got on this server (paths.RESTORE_PROGRESS)."""
+    """The progress of a cluster restore on this server (paths.RESTORE_PROGRESS)."""
 
     # It completes "waits for", or says what blocks the restore.
     message: Annotated[str, Key("sentence")] = "the restore to begin"
@@ -158,7 +159,7 @@ class RestoreProgress:
 
 
 def is_overdue(every_s: int, at: float, now: float) -> bool:
-    """Whether something that is due with each backup, and was last done `at`, is overdue."""
+    """Whether work that is due with each backup, and was last done at `at`, is overdue."""
     return bool(every_s) and now - at > max(OVERDUE_FACTOR * every_s, MIN_OVERDUE_S)
 
 

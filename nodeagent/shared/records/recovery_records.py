@@ -27,30 +27,30 @@ Action = Literal[
     "renew-token",
     "redirect-gossip",
 ]
-# So many Consul servers correct their own addresses in the Raft, once they have a leader.
+# With at least this many servers, Consul corrects their Raft addresses once it has a leader.
 MIN_SELF_CORRECTING_SERVERS = 3
 
 
 def laptop_command(cluster: str) -> str:
-    """Return the command that nodes advise; a cluster's directory has its name by default."""
+    """Return the command that nodes suggest. By default, the directory has the cluster's name."""
     return shlex.join(["nodeagent", "recover", cluster])
 
 
 @frozen_dataclass
 class RecoveryTask:
-    """One action on one node. It can be repeated, and does nothing once its aim is reached."""
+    """One action on one node. It can be repeated, and does nothing once it has taken effect."""
 
     action: Action
     address: str = ""  # this node's, which its spec may not select yet
-    leader: str = ""  # the address of the manager to turn to
-    log_end: LogEnd | None = None  # of the Swarm's log to give up; any other is kept
-    servers: tuple[str, ...] = ()  # that are gone: names to forget, or addresses to redirect
-    node_ids: tuple[str, ...] = ()  # of managers that are gone
+    leader: str = ""  # the address of the manager to contact
+    log_end: LogEnd | None = None  # of the Swarm log to discard; any other log is kept
+    servers: tuple[str, ...] = ()  # lost servers: names to remove, or addresses to redirect
+    node_ids: tuple[str, ...] = ()  # of lost managers
 
 
 @frozen_dataclass
 class ConsulSurvey:
-    """A node's Consul."""
+    """The state of a node's Consul."""
 
     is_running: bool = False
     damage: str = ""  # its error, if it exits because it cannot read its database
@@ -74,13 +74,13 @@ class SwarmEntry:
 
 @frozen_dataclass
 class EngineSurvey:
-    """A node's Engine, and what that has stored of its native Swarm."""
+    """The state of a node's Engine, and its stored state of a native Swarm."""
 
     is_running: bool = False
     files: SwarmFiles | None = None  # None: it is in no Swarm
     is_expired: bool = False  # its certificate, by this machine's clock
     address: str = ""  # that it advertises
-    managers: tuple[str, ...] = ()  # the addresses of those that it knows
+    managers: tuple[str, ...] = ()  # the addresses of the managers that it knows
     # Only on a manager with a leader:
     entries: tuple[SwarmEntry, ...] = ()
     gossip_peers: tuple[str, ...] | None = None  # their addresses; None: not known

@@ -1,7 +1,8 @@
-"""The records of the backups of volumes, in Consul's KV store and in a node's files.
+"""The records of volume backups and restores, in Consul's KV store and in a node's files.
 
 A *volume* is a named volume, or the source of a bind mount, whose name is then its absolute path.
-All times are in seconds since 1970. docs/decisions/0028-volumes.md says who writes what.
+All times are in seconds since 1970. docs/decisions/0028-volumes.md describes who writes each
+record.
 """
 
 from __future__ import annotations
@@ -18,20 +19,21 @@ from nodeagent.core.json_records import Seconds
 from nodeagent.shared.records.backup_records import is_overdue
 from nodeagent.shared.records.kv_keys import Name
 
-NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node one
+NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node a new repository
 FORMAT = 3  # of these records; release 0.3.0 has 1, and 0.4.0 has 2
 MIN_RESTORE_FORMAT = 2  # a node needs this to restore, and FORMAT to save or to move its volumes
 LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is
 
-#: `consistent`: all files are as they were at one instant. `dump`: only the owner's dump is whole.
+#: `consistent`: all files are from one instant. `dump`: only the owner's dump is known to be
+#: intact.
 Consistency = Literal["", "consistent", "dump", "inconsistent"]
 RepositoryProblem = Literal["", "unreachable", "full", "locked"]
-#: Why a restore does not take a backup by default.
+#: Why a restore does not choose a snapshot by default.
 BackupRole = Literal[
     "",
-    "stray",  # it is of another copy than the live one
-    "replaced",  # it has what a restore has replaced
-    "precopy",  # a move has taken it while the services ran
+    "stray",  # it is a snapshot of a copy other than the live one
+    "replaced",  # it contains the data that a restore replaced
+    "precopy",  # a move took it while the services were running
 ]
 #: The states of a `VolumeRestore`, in their order.
 RestoreState = Literal[
@@ -55,7 +57,7 @@ def location_label(volume: str) -> str:
 
 
 def location_constraint(volume: str) -> str:
-    """Return the constraint that keeps a service with a volume, wherever that is moved."""
+    """Return the constraint that keeps a service with a volume, wherever the volume moves."""
     return f"node.labels.{location_label(volume)}==true"
 
 
@@ -75,7 +77,7 @@ class LocationHistory:
     """The value of `KvKeys.volume_locations`."""
 
     volumes: Mapping[str, Location]  # the last node that has had each volume's label
-    restore_ids: tuple[str, ...]  # the restores that the labels have followed
+    restore_ids: tuple[str, ...]  # the restores that the labels already reflect
 
 
 @frozen_dataclass
@@ -118,8 +120,8 @@ class VolumeBackup:
     size: int  # in bytes; -1: it is not known yet
     consistency: Consistency
     serial: int = 0  # counts the repository's backups, whatever the clock says; 0.3.0 has none
-    created: str = ""  # when the volume's directory was made: that tells it from its successors
-    is_restored: bool = False  # a restore has made that directory
+    created: str = ""  # when the volume's directory was created, which identifies it
+    is_restored: bool = False  # a restore created that directory
     services: tuple[str, ...] = ()
     stored_with: tuple[str, ...] = ()  # the other volumes that were copied at the same instant
     role: BackupRole = ""
@@ -131,31 +133,31 @@ class VolumeBackup:
 
 @frozen_dataclass
 class Download:
-    """A volume that a node has downloaded beside its place."""
+    """A snapshot that a node has downloaded next to its volume."""
 
     place: str
     inode: int  # of the downloaded directory, by which it is found after a kill
     line: str  # for the owner
-    snapshot_id: str = ""  # "": release 0.4.0 has downloaded it
+    snapshot_id: str = ""  # "" if release 0.4.0 downloaded it
     is_created: bool = False  # the volume was created for it
 
 
 @frozen_dataclass
 class RestoreResult:
-    """What a node has done about a `VolumeRestore`."""
+    """The target node's progress on a `VolumeRestore`."""
 
     state: Literal["pending", "downloaded", "exchanging", "done", "failed"] = "pending"
     at: Seconds = 0.0
     message: str = ""
     settings: str = ""  # as in `VolumeReport`
-    is_damaged: bool = False  # it has failed for its backup, and not for the storage or the node
+    is_damaged: bool = False  # the snapshot caused the failure, not the storage or the node
     exchanged_at: Seconds = 0.0  # by the node's clock
     downloads: Mapping[str, Download] = field(default_factory=dict)  # by the volume's name
 
 
 @frozen_dataclass
 class SaveResult:
-    """What the source of a `VolumeRestore` has done with its volumes."""
+    """The source node's progress on a `VolumeRestore`."""
 
     state: Literal["pending", "copied", "saving", "saved", "returned", "failed"] = "pending"
     at: Seconds = 0.0
@@ -168,23 +170,23 @@ class SaveResult:
 
 @frozen_dataclass
 class RepositoryMaintenance:
-    """The daily work on one repository: its retention, and reading a part of it."""
+    """The daily maintenance of one repository: retention, and a check of part of its data."""
 
     repository: str = ""  # a digest of its address, which may have a password
     at: Seconds = 0.0
-    parts_read: int = 0  # that were whole, since the repository was made
-    damage: str = ""  # what restic has found in the next part
-    error: str = ""  # why that work was not done
+    parts_read: int = 0  # intact parts checked since the repository was created
+    damage: str = ""  # the damage that restic found in the next part
+    error: str = ""  # why the maintenance failed
 
     def continued_for(self, address: str, now: float) -> RepositoryMaintenance:
-        """Return the record for the repository at an address; a new one's begins now."""
+        """Return this record if it is for the repository at `address`, or else a new record."""
         digest = hashlib.sha256(address.encode()).hexdigest()[:16]
         return self if self.repository == digest else RepositoryMaintenance(digest, now)
 
 
 @frozen_dataclass
 class VolumeReport:
-    """What a node's job has done (paths.VOLUMES_REPORT)."""
+    """The results of a node's volume job (paths.VOLUMES_REPORT)."""
 
     volumes: tuple[VolumeState, ...] = ()
     started_at: Seconds = 0.0  # the last attempt
@@ -235,7 +237,7 @@ class NodeVolumes:
 
 @frozen_dataclass
 class RepositoryRecord:
-    """The servers' record of one machine's repository, which outlasts the machine."""
+    """The servers' record of one machine's repository, which outlives the machine."""
 
     name: str
     node: str
@@ -244,11 +246,11 @@ class RepositoryRecord:
 
 @frozen_dataclass
 class WantedVolume:
-    """A volume that a restore is to bring."""
+    """A volume to be restored."""
 
     name: str
     mount: Any = field(repr=False)  # as in the spec of a service
-    former_name: str = ""  # in its backups, if that is another one
+    former_name: str = ""  # its name in the snapshots, if that differs
     backup: VolumeBackup | None = None  # once it is chosen
 
     @property
@@ -258,17 +260,17 @@ class WantedVolume:
 
 @frozen_dataclass
 class VolumeRestore:
-    """The servers' record of volumes that one node is to get, all from one backup."""
+    """The servers' record of a restore of volumes onto one node, all from one backup run."""
 
     id: str
     at: Seconds
     volumes: tuple[WantedVolume, ...]
     services: tuple[str, ...]  # those that mount them
-    repository: str = ""  # of the machine that has had them last
-    node: str = ""  # the one that gets them
+    repository: str = ""  # of the machine that last had the volumes
+    node: str = ""  # the target node
     consul_id: str = ""  # of that node, so that no later machine with its name carries it out
     state: RestoreState = "waiting"
-    batch: str = ""  # restores with the same one exchange their volumes together, or not at all
+    batch: str = ""  # restores of one batch exchange their volumes together, or not at all
     is_awaited: bool = False  # the data is missing, so its services wait from the start
     is_automatic: bool = False  # it is part of a cluster's restore, which chooses and retries
     keeps_existing: bool = False  # volumes that the node still has are newer, and stay
@@ -277,15 +279,15 @@ class VolumeRestore:
     replaces: tuple[str, ...] = ()  # the lost machines' repositories whose volumes these are
     message: str = ""  # once it is done, a line for each volume
     error: str = ""
-    is_damaged: bool = False  # the error is that of its backups
+    is_damaged: bool = False  # its snapshots caused the error
     fix: tuple[str, ...] = ()  # the arguments of `nodeagent restore` that help after the error
     # The node whose copy is backed up and set aside first, and its id in Consul.
     source: str = ""
     source_id: str = ""
-    since: Seconds = 0.0  # when it has got its state, if it has a source
+    since: Seconds = 0.0  # when it entered its state, if it has a source
     is_move: bool = False  # it restores what its source has saved
-    saved: tuple[VolumeBackup, ...] = ()  # what it has replaced
-    is_save_error: bool = False  # the error is that of the source
+    saved: tuple[VolumeBackup, ...] = ()  # snapshots of the data that it replaced
+    is_save_error: bool = False  # the error occurred on the source
     forgets: tuple[str, ...] = ()  # for --empty: the volumes whose location is given up
     command: tuple[str, ...] = ()  # as it was typed, so that the same command continues it
 
@@ -312,7 +314,7 @@ class VolumeRestore:
 
     @property
     def holds_services(self) -> bool:
-        """Whether its services may run only where it says. They run on during a download."""
+        """Whether it restricts where its services run. They keep running during a download."""
         if self.state == "downloading":
             return self.is_awaited
         return self.state not in ("copying", "ended")
@@ -320,7 +322,7 @@ class VolumeRestore:
 
 @frozen_dataclass
 class AwaitedVolume:
-    """A volume that no container is to mount empty. Workers read this, so it has only names."""
+    """A volume that no container may mount empty. Workers read this, so it has only names."""
 
     name: Name  # "" for a bind mount
     labels: Mapping[Name, Name] = field(default_factory=dict)
@@ -332,7 +334,7 @@ class AwaitedVolume:
 
     @property
     def source(self) -> str:
-        """Its name, as everywhere else."""
+        """The volume's name, or the absolute path of a bind mount."""
         return self.name or "/" + "/".join(self.path)
 
 
@@ -358,7 +360,7 @@ class GrantedRestore:
 
 @frozen_dataclass
 class GrantedSave:
-    """What the source of a restore is to do with its volumes."""
+    """The instructions for the source node of a restore."""
 
     id: str
     names: tuple[str, ...]
@@ -383,7 +385,7 @@ class _GrantedOrder:
 
 @frozen_dataclass
 class Grant:
-    """What the servers give one node. It keeps a copy, and so needs no quorum for its backups."""
+    """What the servers give to one node. It keeps a copy, so its backups need no quorum."""
 
     repository: str
     password: str = field(repr=False)
@@ -399,6 +401,6 @@ class Grant:
 
 @frozen_dataclass
 class Credentials:
-    """The files `restic.*` of the cluster's directory."""
+    """The `restic.*` files of the cluster directory."""
 
     files: Mapping[str, str] = field(repr=False)

@@ -46,7 +46,7 @@ class ListedVolume:
     name: str
     node: str
     repository: str
-    is_lost: bool  # that machine is no live node
+    is_lost: bool  # its machine is not a live node
     services: tuple[str, ...]
     taken_at: float  # in s since 1970; 0: it has no backup yet
     size: int  # in bytes
@@ -69,7 +69,7 @@ class BackupListing:
     volumes: Annotated[tuple[MissingVolume, ...] | None, json_records.Key("not_backed_up")] = None
     # On a worker, only its own.
     stored_volumes: Annotated[tuple[ListedVolume, ...], json_records.Key("volumes")] = ()
-    notes: tuple[str, ...] = ()  # on restores that are not done, and on old backups that stay
+    notes: tuple[str, ...] = ()  # about unfinished restores, and expired snapshots that remain
 
 
 # -- The list
@@ -87,7 +87,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
         replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
     yield from volume_lines(listing.stored_volumes, now)
-    # Those of lost machines are not among the failures, nor are any in an earlier release's list.
+    # The failures omit the problems of lost machines, and an earlier release omits all problems.
     problems = {
         f"{each.name} on {each.node}": "; ".join(each.problems)
         for each in listing.stored_volumes
@@ -129,7 +129,7 @@ def format_minute(at: float) -> str:
 
 
 def describe_backup(backup: Backup) -> Iterator[str]:
-    """Yield lines that say when a backup was taken, what it has of each kind, and what not."""
+    """Yield lines about a backup: when it was taken, what it contains, and what it lacks."""
     manifest = backup.manifest
     yield f"backup of cluster {manifest.cluster}, from {format_minute(manifest.taken_at)}"
     versions = f"nodeagent {manifest.nodeagent}, Engine {manifest.engine}, Consul {manifest.consul}"
@@ -150,7 +150,7 @@ def describe_backup(backup: Backup) -> Iterator[str]:
 
 
 def describe_volumes(backup: Backup, services: Iterable[JsonObject]) -> Iterator[str]:
-    """Yield lines that say where the volumes of these services of a backup are, if anywhere."""
+    """Yield lines that state whether the volumes of these services are backed up."""
     parsed = [SwarmService(service) for service in services]
     with_data = {name for node in backup.manifest.nodes for name in node.services_with_data}
     in_restic = [

@@ -1,4 +1,4 @@
-"""What `nodeagent restore` prints: the backups in the storage, and those that it will take."""
+"""What `nodeagent restore` prints: the backups in the storage, and those chosen for a restore."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def _by_cluster(backups: Sequence[ClusterBackup]) -> list[list[ClusterBackup]]:
 
 
 def _by_volume(backups: Sequence[VolumeBackup]) -> list[tuple[str, list[VolumeBackup]]]:
-    """Return each volume's backups, and whether it is the `first`, made `anew` or `restored`."""
+    """Return each volume's origin (`first`, `anew` if recreated, or `restored`) and snapshots."""
     by_directory: dict[object, list[VolumeBackup]] = {}
     for backup in reversed(backups):
         by_directory.setdefault((backup.repository, directory_of(backup)), []).append(backup)
@@ -111,7 +111,7 @@ def _by_volume(backups: Sequence[VolumeBackup]) -> list[tuple[str, list[VolumeBa
 
 
 def plan_lines(restores: Iterable[VolumeRestore]) -> Iterator[str]:
-    """Yield a table of the backups that a restore takes, and then what to know about them."""
+    """Yield a table of the snapshots that a restore uses, followed by any warnings."""
     rows = []
     remarks = []
     for restore in restores:
@@ -129,7 +129,7 @@ def plan_lines(restores: Iterable[VolumeRestore]) -> Iterator[str]:
 
 
 def consequence(backup: VolumeBackup) -> str:
-    """Return what follows for a backup that is not consistent, as the end of a sentence."""
+    """Return the advice for an inconsistent snapshot, as the end of a sentence."""
     if backup.consistency == "dump":
         return "was copied while it was written to, so load its dump before the next one is written"
     return "is NOT consistent, so check its data"

@@ -1,5 +1,13 @@
-"""Backups of a cluster: how they are created, replicated, expired and restored.
+"""Cluster backups: encrypted files with Consul's data, the Swarm's state and the cluster's keys.
 
-docs/decisions/0024-backups.md has the reasons, and `shared/records/backup_records.py` what is
-recorded in Consul.
+- schedule.py runs in the agent, and starts the job when it has work.
+- backup_job.py takes backups, replicates them and sends them off-site.
+- retention.py decides which backups are kept.
+- listing.py builds the list that `nodeagent backup` prints.
+- cluster_restore.py restores a whole cluster on new servers.
+- replacements.py then matches the new machines with the lost nodes.
+
+The contents of volumes are backed up separately (`volume_backups/`). The records in Consul are
+defined in `shared/records/backup_records.py`, and docs/decisions/0024-backups.md explains the
+design.
 """

@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 
 REPLICA_HOLDERS = 2  # how many workers store copies, in addition to all servers
 COMMAND_TIMEOUT_S = 3600.0  # for `backups.before` and `backups.send`
-CLAIM_TIMEOUT_S = 3 * COMMAND_TIMEOUT_S  # after which a claim counts as abandoned
+CLAIM_TIMEOUT_S = 3 * COMMAND_TIMEOUT_S  # an older claim counts as abandoned
 MAX_ATTEMPTS = 8  # to get Consul's snapshot, and to read the Swarm's Raft log
 RETRY_S = 0.5
 NEW_FILE = paths.BACKUP_WORK / "new"
@@ -65,18 +65,18 @@ USER_FILES = paths.BACKUP_WORK / "files"  # where the command `backups.before` w
 
 @frozen_dataclass
 class BackupJob:
-    """The work on backups that one node does. The caller has to hold paths.BACKUP_LOCK."""
+    """One node's work on cluster backups. The caller must hold paths.BACKUP_LOCK."""
 
     spec: NodeSpec
     host: Host
     tools: BackupTools
 
     def run_due_tasks(self) -> None:
-        """Copy, take and send backups, as far as that is due.
+        """Replicate, take and send backups, whichever of these is due.
 
-        Raises HostError when Consul fails. Other failures are recorded in the index.
+        Raises HostError if Consul fails. Other failures are recorded in the backup index.
         """
-        if self.host.files.exists(paths.BACKUP_WORK):  # left by a job that was killed
+        if self.host.files.exists(paths.BACKUP_WORK):  # left behind by a job that was killed
             with self._hold_claim(""):
                 pass  # releasing the claim removes that job's claim and files
         self.replicate()
@@ -90,7 +90,7 @@ class BackupJob:
         return schedule.read_index(self.spec, self.host)
 
     def replicate(self) -> None:
-        """Fetch the backups that this node lacks from the servers, and remove the expired ones."""
+        """Fetch missing backups from the servers, and remove the expired ones."""
         host = self.host
         index = self.read_index()
         local_names = host.files.names(paths.BACKUPS)
@@ -114,8 +114,9 @@ class BackupJob:
     def take(self, unless_newer_than: float | None = None) -> StoredBackup | None:
         """Take a backup and return it.
 
-        Returns None if another server holds the claim, or if `unless_newer_than` is given and is no
-        longer the time of the last backup. Raises HostError, which is also recorded in the index.
+        Returns None if another server holds the claim, or if `unless_newer_than` is given and
+        another backup has been taken since that time. Raises HostError, which is also recorded in
+        the index.
         """
         backup_id = secrets.token_hex(8)
         with self._hold_claim(backup_id) as is_ours:
@@ -145,12 +146,13 @@ class BackupJob:
         for directory in (paths.BACKUPS, USER_FILES):
             files.make_private_directory(directory)
         error_text = self._run_command(self.spec.backups.before, USER_FILES)
-        if error_text:  # a partial dump must not pass for a whole one; the rest is backed up
+        if error_text:  # discard a possibly partial dump, and back up everything else
             files.remove_tree(USER_FILES)
         new = take_backup(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
         failures = self._new_failure(BEFORE_COMMAND, error_text) if error_text else {}
-        # The storage lists it wherever else it is sent. The next backup is the next attempt.
+        # The restic storage also receives the backup if `backups.send` sends it elsewhere. After a
+        # failure, the next backup is the next attempt.
         is_sent_elsewhere = self.spec.backups.send and self.spec.backups.volumes.repository
         command = SEND_TO_RESTIC if is_sent_elsewhere else None
         if error_text := self._run_command(command, paths.BACKUPS / new.name):
@@ -172,7 +174,7 @@ class BackupJob:
         return new
 
     def _local_backups(self, known: dict[str, StoredBackup]) -> Iterator[StoredBackup]:
-        """Yield this node's backups, without those whose name does not match their SHA-256.
+        """Yield this node's backups, skipping any whose name does not match its SHA-256.
 
         The SHA-256 is computed only for files that are not in `known`.
         """
@@ -204,7 +206,7 @@ class BackupJob:
         )
 
     def _run_command(self, command: str | None, path: Path) -> str:
-        """Run a command of the spec on `path`; return its error, or "" if it worked or is None."""
+        """Run a command from the spec, if it is set, on `path`; return its error or ""."""
         try:
             if command:
                 self.tools.run_user_command(command, path, COMMAND_TIMEOUT_S)
@@ -215,7 +217,7 @@ class BackupJob:
     def _apply_retention(self) -> None:
         names = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         now = self.host.clock.now()
-        # A backup from the future was taken with a wrong clock, and must not displace today's.
+        # A backup dated in the future was taken with a wrong clock, and must not displace today's.
         names = [
             name for name in names if (backup_names.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S
         ]
@@ -259,7 +261,7 @@ class BackupJob:
         self._update_index(lambda index: replace(index, failures={**index.failures, **failure}))
 
     def _new_failure(self, name: str, error_text: str) -> dict[str, BackupFailure]:
-        """Return an entry for the index. The log goes into bundles, so it gets only the name."""
+        """Return a failure for the index. Only its name is logged, since bundles have the log."""
         log.warning("%s: %s", name, schedule.WITHHELD)
         return {name: BackupFailure(self.host.clock.now(), error_text)}
 
@@ -373,8 +375,8 @@ def _consul_snapshot(host: Host, tools: BackupTools) -> bytes:
 def read_swarm(host: Host, tools: BackupTools, directory: Path) -> tuple[SwarmStore, JsonObject]:
     """Return the Swarm's state from its Raft log and from its API.
 
-    Raises HostError unless the two agree. So if an Engine changes the format of its files, the next
-    backup finds that out, and not a restore.
+    Raises HostError unless the two agree. If an Engine changes the format of its files, the next
+    backup therefore fails, rather than a later restore.
     """
     before = tools.swarm_contents()
     for _ in range(MAX_ATTEMPTS):
@@ -392,7 +394,7 @@ def read_swarm(host: Host, tools: BackupTools, directory: Path) -> tuple[SwarmSt
 
 
 def _check_log_matches_api(store: SwarmStore, before: JsonObject, after: JsonObject) -> None:
-    """Raise ValueError unless the log has all that the API listed before and after it was read."""
+    """Raise ValueError if the log lacks an object that the API listed both before and after."""
     if store.swarm_id != after["swarm"]["ID"]:
         raise ValueError("it is that of another Swarm")
     if not store.authority[1]:
@@ -418,15 +420,16 @@ def _only_objects_in_log(listed: JsonObject, store: SwarmStore) -> JsonObject:
 def _cluster_nodes(
     spec: NodeSpec, host: Host, listed_nodes: tuple[SwarmNode, ...]
 ) -> tuple[FormerNode, ...]:
-    """Return the cluster's nodes, also those that are down for now.
+    """Return the cluster's nodes, including those that are temporarily down.
 
-    Each has the labels and the availability that the owner gave it, without nodeagent's own drains.
+    Each node has the labels and the availability that the owner set, ignoring nodeagent's own
+    drains.
     """
     entries = host.consul.get(spec.key_prefix)
     update_slot = UpdateSlot.parse(entries.get(KvKeys(spec.key_prefix).update_slot, ABSENT).value)
     tokens = host.consul.tokens().values() if spec.is_secured else ()
     members = {member.name: member for member in host.consul.members()}
-    # Gossip forgets nodes that are down, but the servers have saved the labels of those with any.
+    # Gossip forgets nodes that are down, but the servers remember every node that has labels.
     for entry in listed_nodes:
         saved = SavedLabels.parse(entries.get(labels_key(spec, entry.name), ABSENT))
         if saved is not None and entry.name not in members:
@@ -465,7 +468,7 @@ def _cluster_nodes(
 def _with_repositories(
     manifest: contents.BackupManifest, records: ClusterRecords, swarm: SwarmLookup
 ) -> contents.BackupManifest:
-    """Add where each node's volumes are backed up, and which services have their data on it."""
+    """Add each node's restic repository, and the services that have data on that node."""
     nodes, locations = [], records.locations(swarm)
     for node in manifest.nodes:
         repository = records.repository_of(node.name)

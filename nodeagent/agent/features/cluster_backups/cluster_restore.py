@@ -58,7 +58,12 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds
-from nodeagent.shared.backups.choice import Chooser, Selection, end_for_volumes, ways_without
+from nodeagent.shared.backups.choice import (
+    Chooser,
+    Selection,
+    alternatives_for_missing,
+    end_for_volumes,
+)
 from nodeagent.shared.backups.restore_source import check_cluster, newer_keys
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
@@ -79,12 +84,12 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-KNOCK_S = 0.5  # for a few knocks, of which one may be lost
+KNOCK_S = 0.5  # long enough for several knocks, in case one is lost
 MIN_INTERVAL_S = 0.2  # between two rounds
 MAX_INTERVAL_S = 15.0
 BACKOFF_FACTOR = 0.02  # the interval grows by this fraction of the time since the start
 JOIN_TIMEOUT_S = 120.0  # for all new machines to join, before a volume is given to any of them
-# How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
+# How long to wait for the surviving workers. A worker's Consul may cache for 30 s that the empty
 # cluster did not know its token.
 WORKERS_TIMEOUT_S = 60.0
 
@@ -159,7 +164,7 @@ class RejoinWorkers:
         present = {member.address for member in host.consul.members() if member.alive}
         absent = set(self.addresses) - present
         for address in self.tools.reachable_addresses(absent, port_numbers.CONSUL_GOSSIP_PORT):
-            with contextlib.suppress(HostError):  # a node of another cluster has the address now
+            with contextlib.suppress(HostError):  # the address now belongs to another cluster
                 host.consul.join(address)
 
 
@@ -174,7 +179,7 @@ class RestoreSwarm:
     tools: BackupTools
     backup: contents.Backup
     address: str
-    restores: tuple[VolumeRestore, ...] = ()  # of volumes, for which services have to wait
+    restores: tuple[VolumeRestore, ...] = ()  # the volume restores that services must wait for
 
     def __str__(self) -> str:
         return "restore the Swarm"
@@ -252,7 +257,7 @@ def observe(spec: NodeSpec, host: Host) -> ClusterRestoreState:
 
 @dataclass
 class Restorer:
-    """Runs the rounds of a restore, and caches the backup once it is open."""
+    """Runs the rounds of a cluster restore, and caches the decrypted backup."""
 
     host: Host
     tools: BackupTools
@@ -293,14 +298,14 @@ class Restorer:
         return plan
 
     def _report_progress(self, progress: RestoreProgress) -> None:
-        """Write the progress for the agent. Once it says "done" it is final: the agent goes on."""
+        """Write the progress file for the agent. "Done" is final, as the agent then continues."""
         files = self.host.files
         reported = RestoreProgress.parse(files.read(paths.RESTORE_PROGRESS))
         if progress != reported and not reported.is_done:
             files.write(paths.RESTORE_PROGRESS, json_records.dump(progress), 0o600)
 
     def _plan(self, spec: NodeSpec, state: ClusterRestoreState) -> Plan:
-        """Return the plan for the phase that the restore is in. Raises as `_open_backup`."""
+        """Return the plan for the restore's current phase; raises RefusedError and HostError."""
         keys = KvKeys(spec.key_prefix)
         restored = RestoreRecord.parse(state.entry(keys.restored).value)
         claim = BackupClaim.parse(state.entry(keys.backup_claim).value)
@@ -311,7 +316,8 @@ class Restorer:
         if not state.awaits_restore or is_restored or (has_data and not claim.work):
             return self._plan_cleanup(spec, state, restored)
         backup = self._open_backup(spec, state)
-        if has_data and claim.backup_id != backup.manifest.id:  # a live cluster takes a backup
+        # A running cluster is taking a backup.
+        if has_data and claim.backup_id != backup.manifest.id:
             return self._plan_cleanup(spec, state, restored)
         work: ClaimedWork = "restore swarm" if has_data else "restore consul"
         if claim.work != work or claim.node != state.node:
@@ -321,7 +327,7 @@ class Restorer:
         return self._plan_swarm_restore(spec, state, backup, restored)
 
     def _open_backup(self, spec: NodeSpec, state: ClusterRestoreState) -> contents.Backup:
-        """Return the backup that the spec names; raises RefusedError and HostError."""
+        """Return the backup that the spec specifies; raises RefusedError and HostError."""
         sha256 = spec.restore.sha256 or ""
         if self._backup is None or self._backup[0] != sha256:
             servers = [member.address for member in state.members if member.server]
@@ -341,7 +347,7 @@ class Restorer:
         claim: BackupClaim,
         work: ClaimedWork,
     ) -> Plan:
-        """Claim the next phase, unless a live server has it or the old Swarm still runs."""
+        """Claim the next phase, unless a live server holds it or the old Swarm is still running."""
         if claim.work == work and state.is_alive(claim.node):
             return wait(f"{claim.node} to restore the cluster from its backup")
         if backup.store is not None:
@@ -368,7 +374,7 @@ class Restorer:
         )
 
     def _knock(self, spec: NodeSpec, addresses: Collection[str]) -> None:
-        """Have servers whose ports are closed let this one in, or they would seem to be gone."""
+        """Knock on servers with filtered ports, which would otherwise appear to be gone."""
         if spec.is_secured and addresses:
             keys = ports.gossip_keys(spec, self.host)
             for _ in polling.attempts(self.host.clock, interval_s=0.2, timeout_s=KNOCK_S):
@@ -381,7 +387,7 @@ class Restorer:
         backup: contents.Backup,
         restored: RestoreRecord | None,
     ) -> Plan:
-        """Plan all that comes after Consul's snapshot, and before the first node may join."""
+        """Plan everything between restoring Consul's snapshot and letting the first node join."""
         key = KvKeys(spec.key_prefix).restored
         former = _stale_catalogue_nodes(spec, state, backup)
         if former:
@@ -431,7 +437,7 @@ class Restorer:
     def _plan_cleanup(
         self, spec: NodeSpec, state: ClusterRestoreState, restored: RestoreRecord | None
     ) -> Plan:
-        """Plan the work once the cluster runs: clean up, and replace the missing nodes."""
+        """Plan the work in the running cluster: clean up, and replace the missing nodes."""
         if state.has_begun_swarm:
             if restored is not None and restored.node == state.node:
                 return change(RemoveFile(paths.RESTORING))
@@ -468,7 +474,7 @@ def _workers_addresses(nodes: Iterable[FormerNode]) -> tuple[str, ...]:
 
 
 def _forget_tunnels(spec: NodeSpec, records: ClusterRecords) -> Iterator[Change]:
-    """In a rehearsal, WireGuard would send its handshakes to the former nodes."""
+    """In a rehearsal, remove WireGuard's peers, or it would send handshakes to the former nodes."""
     tunnels = Tunnels.parse(records.value(records.keys.tunnels))
     if spec.rehearsal and tunnels is not None:
         text = json_records.dump(replace(tunnels, peers={}))
@@ -478,9 +484,9 @@ def _forget_tunnels(spec: NodeSpec, records: ClusterRecords) -> Iterator[Change]
 def _await_volumes(
     spec: NodeSpec, records: ClusterRecords, backup: contents.Backup, now: float
 ) -> Iterator[Change]:
-    """Yield the records of the volumes to restore, in place of what the former nodes had written.
+    """Yield the changes that record the volumes to restore, and delete the former nodes' reports.
 
-    Otherwise a new machine with a former one's name would pass for that, with its data.
+    Otherwise a new machine with a former node's name would be mistaken for that node and its data.
     """
     keys = records.keys
     names = [node.name for node in backup.manifest.nodes]
@@ -500,8 +506,8 @@ def _stale_catalogue_nodes(
 ) -> list[str]:
     """Return the nodes to deregister from Consul's catalogue.
 
-    Those are the former servers, and the former nodes whose name a new machine has. In a rehearsal
-    they are all, or DNS would answer with their addresses.
+    These are the former servers, and the former nodes whose name a new machine has taken. A
+    rehearsal deregisters all former nodes, or DNS would answer with their addresses.
     """
     ids = {member.name: member.node_id for member in state.members}
     former = []
@@ -529,7 +535,7 @@ def _swarm_obstacle(state: ClusterRestoreState, swarm: SwarmInfo, swarm_id: str)
 
 
 def _activate_own_node(state: ClusterRestoreState, swarm: SwarmInfo) -> list[Change]:
-    """Return the end of the pause with which `BackupTools.restore_swarm` has started this node."""
+    """Return the change that activates this node, which `BackupTools.restore_swarm` paused."""
     return [
         SetSwarmNode(node, "active", node.labels, "let the restored Swarm give this node tasks")
         for node in state.swarm_nodes
@@ -538,7 +544,7 @@ def _activate_own_node(state: ClusterRestoreState, swarm: SwarmInfo) -> list[Cha
 
 
 def _remove_former_managers(state: ClusterRestoreState, swarm: SwarmInfo) -> list[Change]:
-    """Return the removals of the former managers: they are listed, but not in the new quorum."""
+    """Return the changes that remove the former managers, which are not in the new quorum."""
     former = [node for node in swarm_nodes.managers(state.swarm_nodes) if node.id != swarm.node_id]
     return [RemoveSwarmNode(node.id, f"the former {node.name}") for node in former]
 
@@ -549,7 +555,7 @@ def _remove_former_managers(state: ClusterRestoreState, swarm: SwarmInfo) -> lis
 def _open_on_server(
     spec: NodeSpec, host: Host, tools: BackupTools, servers: Sequence[str]
 ) -> contents.Backup:
-    """Get and open the backup that the spec names. Raises RefusedError, and HostError."""
+    """Fetch, decrypt and check the backup in the spec; raises RefusedError and HostError."""
     sha256 = spec.restore.sha256 or ""
     path = paths.RESTORE_FILES / sha256
     if not host.files.exists(path) or tools.digest(path) != sha256:
@@ -603,7 +609,12 @@ def _check_compatibility(spec: NodeSpec, host: Host, backup: contents.Backup) ->
 def _next_volume_changes(
     spec: NodeSpec, host: Host, records: ClusterRecords, restored: RestoreRecord
 ) -> list[Change]:
-    """Return the changes for the restores that can go on. This reads the storage."""
+    """Return the changes that choose nodes and snapshots for volumes. This reads the storage.
+
+    It makes the same choice that was shown on your computer before any machine was changed. If the
+    choice is ambiguous, as it can be with user-data that nobody has checked, the services wait for
+    `nodeagent restore`.
+    """
     absent = {node.repository for node in restored.unassigned}
     due = [each for each in records.unchosen if each.node or each.repository not in absent]
     if not due:
@@ -631,7 +642,7 @@ def _next_volume_changes(
 
 
 def _place(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change]:
-    """Give the volumes of a machine that has no successor to another one."""
+    """Assign the volumes of a lost machine that has no replacement to another node."""
     nodes = [node for node in swarm.nodes if node.name in records.nodes]
     node = holds.free_node(restore, swarm.services, nodes, records.restores)
     if node:
@@ -665,15 +676,15 @@ def _chooser(
 
 
 def _with_backups(restore: VolumeRestore, chooser: Chooser) -> VolumeRestore:
-    """Return a restore that can begin, or else one that waits and says why."""
+    """Return the restore with its snapshots chosen, or with the reason why it has to wait."""
     try:
         chosen = chooser.choose(restore)
     except HostError as error:
         return replace(restore, error=safe_line(str(error)))
     if chosen.missing:
         lack = f"there is no backup of {' and '.join(chosen.missing)} from that time"
-        _, options = next(ways_without(chosen, chooser.selection))
+        _, options = next(alternatives_for_missing(chosen, chooser.selection))
         return replace(restore, is_automatic=False, error=lack, fix=(restore.services[0], *options))
-    if chosen.doubts:
-        return replace(restore, is_automatic=False, error=safe_line(chosen.doubts[0].reason))
+    if chosen.ambiguities:
+        return replace(restore, is_automatic=False, error=safe_line(chosen.ambiguities[0].reason))
     return replace(chosen.restore, state="downloading", error="")

@@ -20,9 +20,10 @@ from nodeagent.shared.reports.backup_list import BackupListing, ListedBackup
 
 
 def read_stored_backups(job: BackupJob) -> BackupListing:
-    """Return the list. If Consul does not answer, it still has this node's files.
+    """Return the list of backups.
 
-    That is when they are needed most.
+    If Consul does not answer, the list still contains this node's files, because that is when they
+    are needed most.
     """
     now = job.host.clock.now()
     index = BackupIndex()

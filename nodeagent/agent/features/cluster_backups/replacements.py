@@ -58,9 +58,9 @@ def assign_replacements(
     *,
     are_all: bool = False,
 ) -> list[Change]:
-    """Return the changes that assign new machines to former nodes, as far as possible now.
+    """Return the changes that assign new machines to former nodes, as far as is possible now.
 
-    `members` are the live members of Consul; if they `are_all`, no other machine is waited for.
+    `members` are the live members of Consul. With `are_all`, no further machine is waited for.
     """
     live_ids = {member.node_id for member in members}
     returned = [node for node in restored.unassigned if node.consul_id in live_ids]
@@ -98,7 +98,7 @@ def assign_replacements(
 def assign_all(
     spec: NodeSpec, host: Host, records: ClusterRecords, members: Sequence[Member]
 ) -> None:
-    """Assign what can be assigned, and give up on the other former nodes; raises HostError."""
+    """Assign the available machines, and give up on the other former nodes; raises HostError."""
     assert records.restored is not None
     tokens, now = host.consul.tokens() if spec.is_secured else {}, host.clock.now()
     for assignment in assign_replacements(
@@ -108,7 +108,7 @@ def assign_all(
 
 
 def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:
-    """Whether `assign_replacements` has work with these live members."""
+    """Whether `assign_replacements` can assign any of these live members."""
     if any(member.node_id == node.consul_id for node in restored.unassigned for member in members):
         return True
     new_members = [member for member in members if member.node_id not in restored.assigned]
@@ -191,5 +191,5 @@ def _replacement_changes(
     if former.is_server and not replacement.server:
         yield DeleteKeys((keys.server(former.name),), f"free the name {former.name}")
     for token in tokens.values():
-        if token.description in former.tokens:  # the replacement's has another description
+        if token.description in former.tokens:  # the new token has a different description
             yield DeleteToken(token.accessor, token.description)

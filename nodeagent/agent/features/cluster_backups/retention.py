@@ -13,12 +13,12 @@ from collections.abc import Mapping, Sequence
 from nodeagent.core.quantities import DAY_S, HOUR_S
 from nodeagent.shared.backups.backup_names import backup_names, taken_at
 
-#: Pairs of a period, as a format of strftime, and a count. The newest backup of each of the last 7
-#: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
-#: allow all of them, they have priority in this order.
+#: Each entry is a period, as a strftime format, and a count. The newest backup of each of the last
+#: 7 days, 4 weeks and 12 months is kept, and so are the 6 newest backups overall. If they do not
+#: all fit in the size limit, they have priority in this order.
 PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
 
-#: The storage keeps all backups of two days. The rest is for a clock that jumps.
+#: The storage keeps all snapshots of the last two days. The extra half day allows for clock jumps.
 LAST_DAYS_S = 2.5 * DAY_S
 
 
@@ -42,10 +42,10 @@ def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
 
 
 def retained_of_periods(times: Sequence[float], now: float) -> set[int]:
-    """Return the positions of the backups that the storage keeps for PERIODS.
+    """Return the indexes of the snapshots that the storage keeps under PERIODS.
 
-    They are given in the order in which they were taken. One from the future stays, and displaces
-    no other.
+    `times` is in the order in which the snapshots were taken. A snapshot dated in the future is
+    kept, and does not displace any other.
     """
     kept = {position for position, at in enumerate(times) if at > now}
     last_first = [position for position in reversed(range(len(times))) if position not in kept]
@@ -59,10 +59,10 @@ def retained_of_periods(times: Sequence[float], now: float) -> set[int]:
 
 
 def of_last_days(times: Sequence[float], every_s: int) -> set[int]:
-    """Return the positions of the backups of LAST_DAYS_S, given as for `retained_of_periods`.
+    """Return the indexes of the snapshots of the last LAST_DAYS_S; `times` is oldest first.
 
-    No gap between two counts for more than the schedule has. So none is removed early because the
-    clock has jumped, or the machine was off.
+    A gap between two snapshots counts for at most one backup interval. No snapshot therefore
+    expires early because the clock jumped or the machine was off.
     """
     kept = set()
     age_s = 0.0

@@ -39,16 +39,16 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
 from nodeagent.spec.spec import NodeSpec
 
-# A new cluster is empty at first, so its first backup waits until it has been ready for so long.
+# A new cluster is empty at first, so its first backup waits until it has been ready for this long.
 FIRST_BACKUP_DELAY_S = 600.0
 RETRY_S = 300.0  # after a failure
 
-#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
+#: A reduced `backups.size` takes effect only after this delay, because it may be a typo.
 SMALLER_SIZE_DELAY_S = 7 * DAY_S
 WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
 MAX_ERROR_LENGTH = 300  # characters
 SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
-STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
+STORE_COMMAND = "the copy to the storage"  # if `backups.send` is a different command
 COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
 BACKUP = StartTransientUnit(
     paths.BACKUP_UNIT,
@@ -60,15 +60,19 @@ BACKUP = StartTransientUnit(
 
 @frozen_dataclass
 class BackupState:
-    """The content of paths.BACKUP_STATE. Times are in s since 1970, and 0 where there is none."""
+    """What a node remembers about backups across restarts and reboots (paths.BACKUP_STATE).
+
+    Only the agent saves it. The backup job derives the same values from the saved file. Times are
+    in seconds since 1970, and 0 if they do not apply.
+    """
 
     waiting_since: json_records.Seconds  # for the cluster's first backup
     max_bytes: int  # the size limit that is in force
-    lowered_at: json_records.Seconds  # since when the spec has had a smaller one
+    lowered_at: json_records.Seconds  # when the spec's limit was reduced below it
 
 
 class BackupTimer:
-    """Starts the job when a task is due; for the same task again only after an interval."""
+    """Starts the backup job when a task is due, and retries the same task after an interval."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -139,9 +143,9 @@ class BackupTimer:
 
 
 def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
-    """Whether this node is to take a backup.
+    """Whether this node should take a backup now.
 
-    A last backup far in the future was taken with a wrong clock, and counts as old.
+    A last backup dated far in the future was taken with a wrong clock, and counts as old.
     """
     every_s = spec.backups.every_s
     if not spec.is_server or spec.rehearsal or not every_s or _has_just_failed(index, node, now):
@@ -152,7 +156,7 @@ def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> 
 def backups_to_send(
     spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
 ) -> list[StoredBackup]:
-    """Return the backups for which this node is to run `backups.send`, the oldest first."""
+    """Return the backups for which this node should run `backups.send`, oldest first."""
     has_command = spec.is_server and spec.backups.send_command and not spec.rehearsal
     if not has_command or _has_just_failed(index, SEND_COMMAND, now):
         return []
@@ -182,7 +186,7 @@ def backups_to_copy(
 
 
 def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
-    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
+    """Return the copies that a former replica holder can delete, once a newer backup exists."""
     names = backup_names(local_names)
     if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
         return []
@@ -195,7 +199,7 @@ def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[st
 def summarise(
     spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, state: BackupState
 ) -> BackupSummary:
-    """Return what any user of this node may know about the backups."""
+    """Return the summary of the backups, which every user of this node may read."""
     unassigned = []
     for node in restored.unassigned if restored else ():
         pairs = [
@@ -221,7 +225,7 @@ def summarise(
 
 
 def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
-    """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
+    """Whether backups are sent. A worker's spec lacks `backups.send`, so it uses the index."""
     if spec.is_server or spec.backups.volumes.repository:
         return spec.backups.send_command is not None
     has_sent = any(backup.is_sent for backup in index.backups[-2:])
@@ -229,7 +233,7 @@ def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
 
 
 def _describe_failure(name: str) -> str:
-    """Say what has failed, but not why: a command's output may be confidential."""
+    """Describe what failed, but not why, because a command's output may be confidential."""
     return f"{name} has failed" if name in COMMANDS else f"{name} could take none"
 
 
@@ -237,7 +241,7 @@ def _describe_failure(name: str) -> str:
 
 
 def read_index(spec: NodeSpec, host: Host) -> BackupIndex:
-    """Return the list: on a server with the errors, and on a worker with WITHHELD for each."""
+    """Return the backup index. On a worker, each error is replaced by WITHHELD."""
     keys = KvKeys(spec.key_prefix)
     index = BackupIndex.parse(_get(host, keys.backup_index).value)
     if not spec.is_server or not index.failures:
@@ -253,7 +257,12 @@ def read_index(spec: NodeSpec, host: Host) -> BackupIndex:
 def write_index(
     spec: NodeSpec, host: Host, index: BackupIndex, *, if_at: int | None = None
 ) -> None:
-    """Store the list; with `if_at`, only if that is still the modify index of its key."""
+    """Store the backup index; with `if_at`, only if its key still has that modify index.
+
+    Workers read the index, and an error may contain a password, as the output of `backups.before`
+    and `backups.send` often does. The index therefore records only what failed and when. The errors
+    themselves are redacted, and stored under a key that only servers can read.
+    """
     keys = KvKeys(spec.key_prefix)
     for_workers = json_records.dump(_without_errors(index))
     write_list = Op("set", keys.backup_index, for_workers)
@@ -265,7 +274,7 @@ def write_index(
 
 
 def _withhold_errors(spec: NodeSpec, host: Host, entry: Entry) -> None:
-    """Move the errors that an older release has written into the list, whose key has this entry."""
+    """Move any errors that an older release wrote into the index (`entry`) to the servers' key."""
     index = BackupIndex.parse(entry.value)
     if spec.is_server and index != _without_errors(index):
         write_index(spec, host, read_index(spec, host), if_at=entry.index)
@@ -290,7 +299,7 @@ def _get(host: Host, key: str) -> Entry:
 def current_state(settings: Backups, index: BackupIndex, files: Files, now: float) -> BackupState:
     """Return the saved state, brought up to date. A saved time in the future counts as now."""
     saved = json_records.parse(BackupState, files.read(paths.BACKUP_STATE))
-    if saved is None:  # the former limit has allowed what is there, but for a single backup
+    if saved is None:  # the previous limit allowed the existing backups, unless there is only one
         sizes = [backup.size for backup in index.backups]
         saved = BackupState(0.0, sum(sizes) if len(sizes) > 1 else 0, 0.0)
     is_waiting = settings.every_s and not index.taken_at

@@ -1,5 +1,19 @@
-"""Backups of the services' volumes with restic, and their restore.
+"""Volume backups: restic snapshots of the services' volumes, and their restores and moves.
 
-The agent only passes on records (volumes.py) and starts the job (schedule.py), which does the work
-in a transient unit. docs/decisions/0028-volumes.md has the reasons.
+The agent only exchanges records and starts a job. It runs:
+
+- volumes.py, the step that passes reports to the servers and grants to the nodes;
+- restore_coordinator.py, which advances each restore on the servers;
+- awaited.py, the step that keeps containers off volumes that await a restore;
+- locations.py, the step that records which node has each volume;
+- schedule.py, which starts the job.
+
+The job, volume_job.py, runs in a transient unit. It uses:
+
+- local_volumes.py and group_backup.py to select volumes and take their snapshots;
+- repositories.py for the repositories and their retention;
+- set_aside.py to back up the data that a restore or a move replaces;
+- replace_volumes.py to download snapshots and swap them in.
+
+docs/decisions/0028-volumes.md explains the design.
 """

@@ -1,7 +1,7 @@
 """The step `awaited`: no container on this node can mount a volume that awaits a restore.
 
-The servers publish these volumes. A new node blocks them before it joins the Swarm. The agent's
-sandbox cannot write the Engine's data, so local_volumes.py does that in a transient unit.
+The servers publish the list of these volumes, and a new node blocks them before it joins the Swarm.
+The agent's sandbox cannot write to the Engine's data, so blocking.py runs in a transient unit.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ JOB = StartTransientUnit(
 
 @frozen_dataclass
 class AwaitedState:
-    """The volumes that are awaited on this node, and what it has done about them."""
+    """The volumes that await a restore on this node, and which of them are blocked."""
 
     awaited: Sequence[AwaitedVolume] = ()
     handled: Mapping[str, Blocked] = field(default_factory=dict)  # by the volume's name
@@ -93,7 +93,7 @@ def undo(_spec: NodeSpec, state: AwaitedState) -> Plan:
 
 @frozen_dataclass
 class BlockVolumes:
-    """Block these volumes, and no others. It has to run outside the agent's sandbox."""
+    """Block exactly these volumes. This must run outside the agent's sandbox."""
 
     awaited: tuple[AwaitedVolume, ...]
 

@@ -21,7 +21,7 @@ from nodeagent.shared.volume_locations import Locations, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 0.5
-START_TIMEOUT_S = 120.0  # for a node to begin; it may be paused, or its agent may not run
+START_TIMEOUT_S = 120.0  # for a node to start; it may be paused, or its agent may be stopped
 OUTAGE_TIMEOUT_S = 60.0  # for Consul to answer again
 
 
@@ -29,7 +29,7 @@ OUTAGE_TIMEOUT_S = 60.0  # for Consul to answer again
 
 
 def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
-    """Add all nodes' volumes; on a worker, or if Consul does not answer, this node's own."""
+    """Add the volumes of all nodes, or only this node's on a worker or without Consul."""
     grant = schedule.read_grant(host.files)
     if grant is None:
         return listing
@@ -80,7 +80,7 @@ def _of_cluster(records: ClusterRecords) -> Iterator[ListedVolume]:
 
 
 def _by_record(volumes: Iterable[ListedVolume], locations: Locations) -> Iterator[ListedVolume]:
-    """Mark the stray copies, and leave out those that a move or a restore has replaced."""
+    """Mark stray copies, and omit the copies that a move or a restore has replaced."""
     for volume in volumes:
         strays = [node for node in locations.strays_of(volume.name) if node.name == volume.node]
         location = locations.location_of(volume.name)
@@ -113,7 +113,7 @@ def _listed(repository: RepositoryRecord, volume: VolumeState, *, is_lost: bool)
 
 
 def back_up_now(spec: NodeSpec, host: Host) -> list[str]:
-    """Have all nodes back up their volumes; return a line for each thing that has gone wrong."""
+    """Ask all nodes to back up their volumes, wait, and return a line for each failure."""
     records = ClusterRecords.read(spec, host)
     requested_at = int(max(host.clock.now(), records.requested_at + 1))
     host.consul.transact(Op("set", records.keys.volumes_requested, str(requested_at)))
@@ -135,7 +135,7 @@ def back_up_now(spec: NodeSpec, host: Host) -> list[str]:
 
 
 def poll(spec: NodeSpec, host: Host) -> Iterator[tuple[float, ClusterRecords]]:
-    """Yield the records for ever, with the time that has passed. An election is waited out."""
+    """Yield the elapsed time and the records indefinitely, tolerating a leader election."""
     answered_s = 0.0
     for waited_s in polling.attempts(host.clock, interval_s=POLL_S):
         try:

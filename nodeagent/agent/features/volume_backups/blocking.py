@@ -30,8 +30,8 @@ from nodeagent.shared.records.volume_records import AwaitedVolume
 log = logging.getLogger(__name__)
 
 TARGET_SUFFIX = ".awaits-a-restore"  # of the link's target, which does not exist
-SET_ASIDE_SUFFIX = ".has-moved"  # likewise, where a restore or a move has set the data aside
-EMPTY_SUFFIX = ".empty-before-restore"  # of the directory that was there
+SET_ASIDE_SUFFIX = ".has-moved"  # the same, if a restore or a move has set the data aside
+EMPTY_SUFFIX = ".empty-before-restore"  # of the empty directory that was moved aside
 LOCK_TIMEOUT_S = 600.0
 
 
@@ -55,7 +55,7 @@ def update_blocks(host: Host, engine: VolumeEngine, awaited: Sequence[AwaitedVol
             place = Path(before.place)
             if not before.has_link or place.name not in host.files.names(place.parent):
                 is_new = not volume.path and volume.name not in engine.volumes_by_name()
-                if is_new:  # first, so that a kill leaves no volume that nothing removes
+                if is_new:  # record it first, so that a kill leaves no orphaned volume
                     before = handled[volume.source] = Blocked(is_pending=True, is_created=True)
                     save()
                 blocked = _block(host, engine, volume)
@@ -64,7 +64,7 @@ def update_blocks(host: Host, engine: VolumeEngine, awaited: Sequence[AwaitedVol
 
 
 def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
-    """A directory that is missing needs nothing: the Engine starts no task without it."""
+    """Block one volume. A missing directory needs no link, since no task can start without it."""
     existing = engine.volumes_by_name().get(volume.name)
     if existing is None and not volume.path:
         mount = Mount({"VolumeOptions": {"Labels": dict(volume.labels)}})
@@ -76,7 +76,7 @@ def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
         return Blocked()
     try:
         block_if_empty(host, place)
-    except HostError as error:  # the node has to join its Swarm nevertheless
+    except HostError as error:  # the node must join its Swarm anyway
         log.warning("%s", error)
     if host.files.exists(place):
         return Blocked()
@@ -121,12 +121,12 @@ def block_if_empty(host: Host, place: Path) -> None:
 
 
 def block_volume(host: Host, place: Path) -> None:
-    """Put the link where a volume's directory has been."""
+    """Create the dangling link in a volume's place."""
     host.files.link(place, Path(f"{place.name}{TARGET_SUFFIX}"))
 
 
 def place_of(path: Path) -> Path:
-    """Return where the directory of a volume or a bind mount is, or is blocked."""
+    """Return the place of a volume or a bind mount, even if it is blocked."""
     resolved = str(directories.resolve(path))
     return Path(resolved.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX))
 
@@ -140,7 +140,7 @@ def is_set_aside(place: Path) -> bool:
 
 
 def beside(place: Path, purpose: str, restore_id: str) -> Path:
-    """Return the directory in which a restore keeps something for the volume in this place."""
+    """Return the directory next to a volume in which a restore keeps data for this purpose."""
     return _with_suffix(place, f".{purpose}-{restore_id}")
 
 

@@ -38,7 +38,7 @@ from nodeagent.shared.service_state import SwarmListing
 from nodeagent.shared.volume_locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
-MAX_REPORT_CHARACTERS = 200_000  # root on a worker writes it, and the servers store a copy
+MAX_REPORT_CHARACTERS = 200_000  # a worker writes the report, and the servers store a copy
 
 
 # -- Consul
@@ -53,13 +53,13 @@ class LiveNode:
     report: VolumeReport
     blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount there
     is_server: bool = False
-    format: int = FORMAT  # of its release's records
+    format: int = FORMAT  # the record format of its release
     free_gib: int | None = None
 
 
 @frozen_dataclass
 class ClusterRecords:
-    """The records as one read has found them."""
+    """The volume records in Consul, as read at one moment."""
 
     keys: KvKeys
     entries: Entries
@@ -88,7 +88,7 @@ class ClusterRecords:
         return self.entries.get(key, ABSENT).value
 
     def write(self, key: str, text: str, reason: str) -> Iterator[Change]:
-        """Yield the compare-and-set that gives a key this value, unless it has it."""
+        """Yield a compare-and-set that writes this value, unless the key already has it."""
         entry = self.entries.get(key, ABSENT)
         if entry.value != text:
             yield UpdateRecord(key, text, entry.index, reason)
@@ -108,7 +108,7 @@ class ClusterRecords:
 
     @property
     def maintenance(self) -> RepositoryMaintenance:
-        """That of the repository with the cluster's own backups."""
+        """The maintenance record of the repository that holds the cluster backups."""
         text = self.value(self.keys.storage_maintenance)
         return json_records.parse(RepositoryMaintenance, text) or RepositoryMaintenance()
 
@@ -127,18 +127,18 @@ class ClusterRecords:
 
     @cached_property
     def restores(self) -> list[VolumeRestore]:
-        """The oldest first."""
+        """All volume restores, oldest first."""
         found = records_below(self.entries, self.keys.volume_restore(""), VolumeRestore)
         return sorted(found, key=lambda restore: (restore.at, restore.id))
 
     @property
     def unchosen(self) -> list[VolumeRestore]:
-        """Those of a restored cluster for which a server has yet to choose backups."""
+        """The restores of a restored cluster for which a server has yet to choose snapshots."""
         return [each for each in self.restores if each.is_automatic and each.state == "waiting"]
 
     @cached_property
     def repositories(self) -> list[RepositoryRecord]:
-        """All that have volumes. Those of live nodes are as the nodes report them now."""
+        """All repositories that contain volumes. For live nodes, their current reports are used."""
         found = records_below(self.entries, self.keys.repository(""), RepositoryRecord)
         stored = {each.name: each for each in found}
         for name, node in self.nodes.items():
@@ -150,13 +150,13 @@ class ClusterRecords:
 
     @property
     def repository_names(self) -> set[str]:
-        """Those of this cluster's machines, also from before it was restored."""
+        """The repositories of this cluster's machines, including those from before a restore."""
         names = {repository.name for repository in self.repositories}
         names |= {restore.repository for restore in self.restores if restore.is_awaited}
         return (names | {node.repository for node in self.nodes.values()}) - {""}
 
     def outdated(self, *names: str, needed: int = FORMAT) -> list[str]:
-        """Return the servers, and those of these nodes, whose records have an earlier format."""
+        """Return the servers, and any of the named nodes, whose records have an older format."""
         concerned = {name: n for name, n in self.nodes.items() if n.is_server or name in names}
         return [name for name, node in concerned.items() if node.format < needed]
 
@@ -164,12 +164,12 @@ class ClusterRecords:
         return Locations(swarm, self.keys, self.entries)
 
     def report_of(self, node: str, consul_id: str) -> VolumeReport | None:
-        """Return a machine's report; None if it is down, or another one has its name."""
+        """Return a machine's report; None if it is down, or another machine has taken its name."""
         live = self.nodes.get(node)
         return live.report if live and live.consul_id == consul_id else None
 
     def repository_of(self, node: str) -> str:
-        """Return the name of a node's repository, also while it is down; "" if it has none."""
+        """Return the name of a node's repository, even if the node is down; "" if it has none."""
         published = _published(self.keys, self.entries, node)
         return repository_name(node, published.secret) if published else ""
 
@@ -181,9 +181,9 @@ class ClusterRecords:
         return any(node.repository == repository for node in self.nodes.values())
 
     def lost_volumes(self) -> Iterator[tuple[RepositoryRecord, VolumeState]]:
-        """Yield the volumes with a backup whose machines are gone, and that no restore replaces.
+        """Yield the backed-up volumes whose machines are gone, unless a restore replaces them.
 
-        A machine that has taken a backup after such a restore has only been away.
+        A machine that took a backup after such a restore was only temporarily away.
         """
         replaced_at = {
             (repository, volume.stored_name): restore.at
@@ -204,7 +204,7 @@ def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:
 
 
 def read_if_possible(spec: NodeSpec, host: Host) -> ClusterRecords:
-    """Return the records; there are none on a worker, without storage, or without Consul."""
+    """Return the records. They are empty on a worker, without storage, or without Consul."""
     if spec.is_server and spec.backups.volumes.repository:
         with contextlib.suppress(HostError):
             return ClusterRecords.read(spec, host)
@@ -223,7 +223,7 @@ def backed_up_volumes(records: ClusterRecords) -> list[str]:
 
 @frozen_dataclass
 class SwarmLookup(SwarmListing):
-    """What a manager lists, with the look-ups that restores need."""
+    """The Swarm's services, tasks and nodes, with the lookups that restores need."""
 
     @classmethod
     def read(cls, host: Host) -> SwarmLookup:
@@ -235,7 +235,7 @@ class SwarmLookup(SwarmListing):
         return {service.name: service for service in self.services}
 
     def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
-        """Return the services that a restore holds. An update would run a job once more."""
+        """Return the services that a restore holds, except jobs, which an update would rerun."""
         return [each for each in self.services if each.name in restore.services and not each.is_job]
 
     def ready_node(self, name: str) -> SwarmNode | None:
@@ -244,7 +244,7 @@ class SwarmLookup(SwarmListing):
         )
 
     def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
-        """Return its tasks that the Swarm has given a node, and has not given up."""
+        """Return the service's tasks that are assigned to a node and are still meant to run."""
         own = [task for task in self.tasks if task.service_id == service.id]
         return [task for task in own if task.is_wanted and task.node_id]
 
@@ -252,16 +252,16 @@ class SwarmLookup(SwarmListing):
         return [task for task in self.tasks_of(service) if task.is_running]
 
     def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
-        """Return the ready nodes that have a task of it."""
+        """Return the ready nodes that have a task of the service."""
         ids = {task.node_id for task in self.tasks_of(service)}
         return [node for node in self.nodes if node.id in ids and node.state == "ready"]
 
 
 def services_with_data(swarm: SwarmLookup, locations: Locations, node_id: str) -> tuple[str, ...]:
-    """Return the services whose data is on this node: by the record, or else by their tasks.
+    """Return the services whose data is on this node, by the location record or by their tasks.
 
-    Earlier tasks count only for a service that has none on a node now, as when its node is down.
-    Those of a held one may have failed on nodes that lack its data.
+    Earlier tasks count only if a service currently has no task on any node, as when its node is
+    down. The earlier tasks of a held service may have failed on nodes that lack its data.
     """
     names = []
     for service in swarm.services:

@@ -28,23 +28,23 @@ from nodeagent.machine.volumes.restic import BackupResult, Restic
 from nodeagent.shared.backups.storage import CONSISTENT, DUMP, volume_tags
 from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 
-QUIET_S = 60.0  # volumes without a change for so long are first tried without a copy
+QUIET_S = 60.0  # volumes that were idle for this long are first backed up in place
 DUMP_TIMEOUT_S = 3600.0
-MIN_FREE_BYTES = GIB  # what a copy or a restore leaves to the services
+MIN_FREE_BYTES = GIB  # the disk space that a copy or a restore leaves free
 COPY_TIMEOUT_S = 12 * 3600.0  # while the containers run
-TIMESTAMP_STEP_S = 1.0  # the coarsest that file systems have
+TIMESTAMP_STEP_S = 1.0  # the coarsest timestamp resolution of any file system
 PAUSE_RETRIES_S = 3.0  # the group's other containers may be paused meanwhile
 SCANS_IN_PAUSE = 4  # one before and one after rsync, which scans both sides
 COPIES_DIRECTORY = "nodeagent-volume-copies"  # in the Engine's data-root
 
 
 class NoConsistentCopy(Exception):
-    """The text says why, and completes "it is not consistent, because …"."""
+    """No consistent copy is possible. The text completes "it is not consistent, because …"."""
 
 
 @frozen_dataclass
 class Stored:
-    """The snapshots of a group."""
+    """The snapshots that one backup of a group has created."""
 
     taken_at: float
     results: Mapping[str, BackupResult]  # by the volume's name
@@ -65,23 +65,23 @@ class Copy:
 
 @frozen_dataclass
 class GroupBackup:
-    """The backup of the volumes that have these directories."""
+    """One backup of a group of volumes, whose directories are `sources`."""
 
     host: Host
     engine: VolumeEngine
     restic: Restic
     max_pause_s: int
     sources: Mapping[str, Path]
-    # For each volume: what its snapshot is to say, and the last consistent one of that directory.
+    # For each volume: the metadata of its new snapshot, and its last consistent snapshot.
     described: Mapping[str, VolumeBackup]
     parent_ids: Mapping[str, str]
     writer_ids: tuple[str, ...]
     dump_commands: Mapping[str, str] = field(repr=False)  # by the container's id
 
     def run(self) -> Stored:
-        """Raises HostError if nothing could be stored.
+        """Run the dump commands and take the snapshots; raises HostError if nothing was stored.
 
-        A dump is an addition to the consistent copy, and stands in where that cannot be made.
+        A dump supplements the consistent copy, and substitutes for it if that copy cannot be made.
         """
         try:
             for container_id, command in self.dump_commands.items():
@@ -95,7 +95,7 @@ class GroupBackup:
         return replace(stored, consistency=DUMP, remark="")
 
     def at_rest(self) -> Stored:
-        """Store volumes that no container uses; raises HostError if they change nevertheless."""
+        """Back up volumes that no container uses; raises HostError if they change anyway."""
         since = watch_writers(self.host, self.sources)
         before = _changes_while_copying(self.sources, since)
         stored = self.store(self.sources, CONSISTENT)
@@ -132,7 +132,7 @@ class GroupBackup:
         return bool(self.writer_ids and _changes_while_copying(self.sources, since))
 
     def _in_place(self) -> Stored:
-        """Store the volumes themselves. That is consistent if nothing has changed meanwhile."""
+        """Back up the volumes without a copy. That is consistent if nothing changed meanwhile."""
         since = watch_writers(self.host, self.sources)
         stored = self.store(self.sources, "inconsistent")
         if not stored.is_whole or _changes_while_copying(self.sources, since):
@@ -162,14 +162,14 @@ class GroupBackup:
 
 @frozen_dataclass
 class Copier:
-    """Makes the copies; the caller removes them."""
+    """Makes point-in-time copies of volumes that are in use. The caller removes the copies."""
 
     host: Host
     engine: VolumeEngine
     max_pause_s: int
 
     def copy(self, sources: Mapping[str, Path], writer_ids: Sequence[str]) -> Copy:
-        """Raises NoConsistentCopy; no container is paused afterwards."""
+        """Copy the volumes, or raise NoConsistentCopy. No container stays paused afterwards."""
         if not self.max_pause_s:
             raise NoConsistentCopy("backups.volumes.max_pause is never")
         top = swarm_mode.data_root(self.host) / COPIES_DIRECTORY
@@ -185,7 +185,11 @@ class Copier:
     def _copy_while_running(
         self, sources: Mapping[str, Path], targets: Mapping[str, Path], top: Path
     ) -> float:
-        """Return the time since which files may differ. A pause that is in vain is not begun."""
+        """Make the first copy, and return the time since which files may differ from it.
+
+        Raises NoConsistentCopy if the pause is expected to exceed its limit, so that no container
+        is paused in vain.
+        """
         clock = self.host.clock
         began = clock.monotonic()
         size = sum(map(directories.size, sources.values()))
@@ -215,10 +219,10 @@ class Copier:
         since: float,
         writer_ids: Sequence[str],
     ) -> float:
-        """Return how long the pause has lasted.
+        """Pause the writers, copy the changed files again, and return the length of the pause.
 
-        The files themselves show whether it has held: it may have ended, and a new task or a
-        program outside of any container may write.
+        Only the files themselves show whether writes really stopped: the pause may have ended
+        early, and a new task or a program outside any container may write.
         """
         clock = self.host.clock
         with self._unpause_timer(writer_ids):
@@ -238,9 +242,9 @@ class Copier:
         return paused_s if writer_ids else 0.0
 
     def _pause(self, container_ids: Sequence[str]) -> None:
-        """With cgroup v1, runc can fail to freeze a busy container, and leaves the retry to us.
+        """Pause the containers, with retries: on cgroup v1, runc can fail to freeze a busy one.
 
-        See opencontainers/runc#4388. The last try begins well before the timer unpauses them.
+        See opencontainers/runc#4388. The last attempt starts well before the timer unpauses them.
         """
         timeout_s = min(PAUSE_RETRIES_S, self.max_pause_s / 2)
         for _ in polling.attempts(self.host.clock, interval_s=0.1, timeout_s=timeout_s):
@@ -254,9 +258,9 @@ class Copier:
 
     @contextlib.contextmanager
     def _unpause_timer(self, container_ids: Sequence[str]) -> Iterator[None]:
-        """Have systemd unpause the containers after the limit, whatever becomes of this process.
+        """Start a systemd timer that unpauses the containers, even if this process is killed.
 
-        After an error the timer stays, since that may have kept them from being unpaused.
+        After an error the timer keeps running, because the containers may still be paused.
         """
         unit = f"{paths.UNPAUSE_UNIT_PREFIX}{secrets.token_hex(4)}"
         options = (
@@ -270,7 +274,7 @@ class Copier:
         line = subprocesses.systemd_run_command(*command, options=options, properties=retries)
         self.host.systemd.execute(*line)
         yield
-        with contextlib.suppress(HostError):  # it has run
+        with contextlib.suppress(HostError):  # the timer has already fired
             self.host.systemd.stop(f"{unit}.timer")
 
 
@@ -279,7 +283,7 @@ def remove_copies(host: Host) -> None:
 
 
 def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
-    """Return a time from which `changes` finds every write that is made from now on."""
+    """Return a time for which `directories.changes_since` finds every write from now on."""
     since = host.clock.now() - TIMESTAMP_STEP_S
     for source in sources.values():
         directories.flush(source)
@@ -289,6 +293,6 @@ def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
 def _changes_while_copying(
     sources: Mapping[str, Path], since: float
 ) -> dict[str, frozenset[directories.ChangedFile]]:
-    """Return the changed files of those volumes that have any."""
+    """Return the files that have changed since a time, for each volume that has any."""
     found = {name: directories.changes_since(source, since) for name, source in sources.items()}
     return {name: files for name, files in found.items() if files}

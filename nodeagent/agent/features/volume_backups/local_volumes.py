@@ -41,10 +41,10 @@ def select(
     now: float,
     strays: Collection[str] = (),
 ) -> tuple[VolumeState, ...]:
-    """Return the known volumes, with those that the tasks' containers add.
+    """Return the known volumes, together with any new ones that the tasks' containers mount.
 
-    One that has no container any more, as after `docker service scale`, is still backed up. A stray
-    copy is backed up only while a container uses it.
+    A volume that no longer has a container, as after `docker service scale`, is still backed up. A
+    stray copy is backed up only while a container uses it.
     """
     mounted: set[str] = set()
     services_by_name: dict[str, set[str]] = {}
@@ -75,7 +75,7 @@ def is_bind(name: str) -> bool:
 
 
 def users(name: str, containers: Iterable[ListedContainer]) -> list[ListedContainer]:
-    """Return the containers that have a volume, or a part of it, mounted now."""
+    """Return the containers that currently mount a volume, or a part of it."""
     return [
         container
         for container in containers
@@ -98,13 +98,13 @@ def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[
 
 
 def _writes_to(container: ListedContainer, name: str) -> bool:
-    """One that the owner has paused is to stay so."""
+    """Whether a container may write to a volume. One that the owner has paused must stay paused."""
     writable = [mount for mount in container.mounts if mount.is_writable]
     is_running = container.state == "running"
     return is_running and any(PurePosixPath(each.source).is_relative_to(name) for each in writable)
 
 
 def dump_commands(group: VolumeGroup, labels: Labels) -> dict[str, str]:
-    """Return the commands by the ids of the containers that they run in."""
+    """Return the dump commands, by the id of the container in which each runs."""
     commands = {each.id: labels.get(each.service, {}).get(DUMP_LABEL) for each in group.writers}
     return {container_id: command for container_id, command in commands.items() if command}

@@ -105,7 +105,7 @@ def diff(spec: NodeSpec, state: LocationsState) -> Plan:
 
 
 def _notice(problems: Sequence[DataProblem]) -> str:
-    """A status line has room for one of them. A volume that is lost comes with its restore."""
+    """Return the first problem for the status line; for a lost volume, with its restore command."""
     if not problems:
         return ""
     first = problems[0]
@@ -116,7 +116,7 @@ def _notice(problems: Sequence[DataProblem]) -> str:
 
 @frozen_dataclass
 class _Recorder:
-    """Plans the changes of the labels, and of the history once the labels are right."""
+    """Plans the changes to the node labels, and to the history once the labels are correct."""
 
     cluster: MembersState
     locations: Locations
@@ -158,7 +158,7 @@ class _Recorder:
 
     @cached_property
     def _have_all_reported(self) -> bool:
-        """A node of an earlier release may have a copy that nothing else shows."""
+        """Whether all live nodes have reported. An older release may have an unreported copy."""
         names = self.cluster.alive.intersection(self.cluster.registered)
         return all(self.locations.keys.local_volumes(n) in self.cluster.entries for n in names)
 
@@ -172,7 +172,7 @@ class _Recorder:
         return not backup_volumes.users(services, [volume])
 
     def _nodes_after(self, restore: VolumeRestore) -> dict[str, list[SwarmNode]]:
-        """Return the nodes that are to have the label of each of its volumes that has a record."""
+        """Return the nodes that should have each recorded volume's label after a restore."""
         if restore.forgets:
             return self._nodes_after_giving_up(restore.forgets)
         locations, wanted = self.locations, {}
@@ -189,8 +189,9 @@ class _Recorder:
         return wanted
 
     def _nodes_after_giving_up(self, volumes: Sequence[str]) -> dict[str, list[SwarmNode]]:
-        """The label goes to where a service runs, or else to a node that it may run on.
+        """Return the nodes for volumes whose data is given up with --empty.
 
+        The label goes to the node on which a service runs, or else to a node on which it may run.
         Without a label, a service that is pinned to the volume could never start.
         """
         swarm, wanted = self.locations.swarm, {}
@@ -209,7 +210,7 @@ class _Recorder:
         return wanted
 
     def _entry_of(self, node: str, machine_id: str) -> SwarmNode | None:
-        """Return a machine's node in the Swarm; None if another machine has its name now."""
+        """Return a machine's node in the Swarm; None if another machine has taken its name."""
         if machine_id and self._machine_id(node) not in ("", machine_id):
             return None
         entries = self.cluster.swarm_entries(node)
@@ -220,7 +221,7 @@ class _Recorder:
         return next(ids, "")
 
     def _label_changes(self, wanted: Mapping[str, Sequence[SwarmNode]]) -> Iterator[Change]:
-        """Labels are added before others are removed, so that no volume is without one."""
+        """Return the label changes. Additions come before removals, so no volume is unlabelled."""
         added, removed = [], []
         for node in self.locations.swarm.nodes:
             here = {location_label(volume) for volume, nodes in wanted.items() if node in nodes}
@@ -236,7 +237,7 @@ class _Recorder:
         return iter(added or removed)
 
     def _remembered(self, volume: str) -> Location | None:
-        """Return a volume's location, with what identifies its machine for as long as that runs."""
+        """Return a volume's location for the history, with its machine's ids if that is running."""
         location = self.locations.location_of(volume)
         node = self.locations.node_at(location) if location else None
         if location is None or node is None or self.locations.is_lost(location):

@@ -1,9 +1,10 @@
-"""A node's part of a restore: downloads its volumes beside their places, and exchanges them.
+"""Replaces the directories of volumes with restored snapshots, on the target node of a restore.
 
-Nothing is exchanged before all is downloaded. Then all places are blocked, and only then does each
-get its new directory. So a container has either all of the old files or all of the new ones, even
-after a power cut, and the old ones are kept. After a kill, the inode of a volume's directory shows
-whether its exchange has happened.
+Each snapshot is first downloaded next to its volume, and nothing is exchanged until all downloads
+are complete. All volumes are then blocked, and only then does each receive its new directory. A
+container therefore sees either all of the old files or all of the new ones, even after a power cut.
+The old files are kept. After a kill, the inode of a volume's directory shows whether it has already
+been exchanged.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ _BY_HAND = "restore it with restic itself"
 
 
 class DamagedBackup(HostError):
-    """The storage answers, but a backup cannot be restored from it."""
+    """The storage is reachable, but a snapshot cannot be restored from it."""
 
 
 @dataclass
 class NodeRestore:
-    """The work on one restore. `save` makes the result so far durable; methods raise HostError."""
+    """The target node's work on one restore. `save` persists progress; methods raise HostError."""
 
     host: Host
     engine: VolumeEngine
@@ -51,7 +52,7 @@ class NodeRestore:
     save: Callable[[RestoreResult], None]
 
     def download(self, granted: GrantedRestore, restic: Restic) -> None:
-        """Download the volumes; those that a killed job has finished stay as they are."""
+        """Download the snapshots, keeping any downloads that a killed job has completed."""
         wanted = [(volume, volume.backup) for volume in granted.volumes if volume.backup]
         outdated = [(volume, b) for volume, b in wanted if not self._has_download(volume.name, b)]
         existing = self.engine.volumes_by_name()
@@ -64,7 +65,7 @@ class NodeRestore:
             lines = [f"{name} is still there, and is newer than its backup" for name in places]
             self._record(state="done", message="\n".join(lines), downloads={})
             return
-        if outdated and self.result.state != "downloaded":  # else it has only just answered
+        if outdated and self.result.state != "downloaded":  # otherwise it answered a moment ago
             restic.try_reading()
         for volume, backup in outdated:
             self._download(volume.name, backup, restic, is_precopy=granted.is_precopy)
@@ -95,7 +96,7 @@ class NodeRestore:
         return path
 
     def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:
-        """A blocked volume has only those of its labels that all workers may read."""
+        """Recreate a blocked volume, which only has the labels that workers may read."""
         with blocking.exchange_lock(self.host):
             others = set(self.host.files.names(path.parent)) - {path.name}
             if blocking.is_blocked(path) and others == {path.name + blocking.EMPTY_SUFFIX}:
@@ -106,7 +107,7 @@ class NodeRestore:
     def _download(
         self, name: str, backup: VolumeBackup, restic: Restic, *, is_precopy: bool
     ) -> None:
-        """A newer restic brings an earlier download up to date. An older one starts again."""
+        """Download one snapshot. restic 0.17 and later update an earlier download in place."""
         earlier, version = self.result.downloads[name], restic.version()
         files, download = self.host.files, self._beside(Path(earlier.place), "download")
         self._record_download(name, replace(earlier, inode=0, snapshot_id=backup.snapshot_id))
@@ -139,7 +140,7 @@ class NodeRestore:
         self._record_download(name, done)
 
     def exchange(self) -> dict[str, str]:
-        """Put the downloads in their places; return `VolumeBackup.created` of each, by name."""
+        """Swap the downloads into place; return each volume's `VolumeBackup.created`, by name."""
         if self.result.state != "exchanging":
             self._record(state="exchanging", exchanged_at=self.host.clock.now())
         downloads = self.result.downloads
@@ -175,7 +176,7 @@ class NodeRestore:
             blocking.block_volume(host, place)
 
     def _clean_up(self, place: Path, line: str) -> str:
-        """Return the line for the owner."""
+        """Remove the temporary directories, and return the result line for the owner."""
         files, aside = self.host.files, self._beside(place, "before-restore")
         files.remove_tree(self._beside(place, "download"))
         if files.exists(aside / place.name) and not directories.is_empty(aside / place.name):
@@ -204,7 +205,7 @@ class NodeRestore:
 
 
 def _is_of(backup: VolumeBackup, place: Path) -> bool:
-    """Whether a directory is the one that was backed up, and has not been emptied."""
+    """Whether a directory is the one that was backed up, and has not been emptied since."""
     if not directories.is_plain(place) or directories.is_empty(place):
         return False
     created = directories.created(place)

@@ -37,21 +37,22 @@ from nodeagent.shared.records.volume_records import (
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
 
-PARTS = 30  # of a repository's data, of which one is read each day
-RETRY_S = HOUR_S  # for the daily work, if the storage is away
+PARTS = 30  # the daily check reads one of this many parts of a repository's data
+RETRY_S = HOUR_S  # for the daily maintenance, if the storage is unreachable
 MAX_ERROR_CHARACTERS = 400
-# The words of the kernel, of SFTP, of rest-server, and of S3 and its like.
+# How the kernel, SFTP, rest-server, S3 and similar services report full storage.
 _FULL = re.compile(r"(?i)no space left|quota|insufficient storage|storage ?full|cap exceeded")
-# `restic check` ends with "contains errors" even if it could only not download a file. Its first
-# line, which the error includes, is then a failed request. Missing and truncated packs are reported
-# before any download. Wrong content and a disk's read error are damage, even if restic retries.
+# `restic check` ends with "contains errors" even if it merely failed to download a file. In that
+# case its first line, which the error includes, is a failed request. Missing and truncated packs
+# are reported before any download. Wrong content and read errors of a disk count as damage, even if
+# restic retries.
 _FAILED_REQUEST = re.compile(
     r"\) returned error, retrying after \S+ (?!.*(invalid data|input/output error))(?P<reason>.*)"
 )
 
 
 def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic:
-    """Install what is missing, and return the storage. Each use of restic begins here."""
+    """Install restic and rsync if needed, and return the storage. All use of restic starts here."""
     address = spec.backups.volumes.repository or ""
     Apt(host.clock).install_missing({**packages_for(address), "rsync": "rsync"})
     restic = with_credentials(address, credentials)
@@ -75,16 +76,17 @@ def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = N
 def _storage_for(
     spec: Spec, host: Host, keys: ServerSecrets, credentials: Mapping[str, str]
 ) -> Storage:
-    """Return all repositories, on a server."""
+    """Return the storage with access to all repositories, which only a server has."""
     key = contents.encryption_key(keys, host.pki)
     restic = restic_for(spec, host, credentials)
     return Storage(restic, keys, lambda path: contents.read(LocalBackupTools(), path, key))
 
 
 def prepare(host: Host, restic: Restic) -> None:
-    """Make a repository ready for a backup, and create it if this node has never found it there.
+    """Prepare a repository for a backup, and create it if this node has never seen it.
 
-    One that has vanished is an error: the storage may have lost a disk, or not be mounted.
+    A repository that has disappeared is an error: the storage may have lost a disk, or may not be
+    mounted.
     """
     name = hashlib.sha256(restic.address.encode()).hexdigest()[:16]
     record = paths.KNOWN_REPOSITORIES / name
@@ -102,7 +104,7 @@ def prepare(host: Host, restic: Restic) -> None:
 
 
 def problem_in(error: HostError) -> RepositoryProblem:
-    """Return what an error says about the repository; "" if it may be about one volume."""
+    """Return the repository problem that an error indicates; "" if it may concern one volume."""
     if not error.target.startswith("restic"):
         return ""
     if "already locked" in error.cause:
@@ -114,7 +116,10 @@ def problem_in(error: HostError) -> RepositoryProblem:
 
 
 def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str) -> None:
-    """Read and write at an address, with these credentials or the cluster's; raises HostError."""
+    """Test reading and writing at an address, by default with the cluster's credentials.
+
+    Raises HostError.
+    """
     volumes = replace(spec.backups.volumes, repository=address)
     spec = replace(spec, backups=replace(spec.backups, volumes=volumes))
     credentials = json_records.parse(Credentials, credentials_json)
@@ -127,9 +132,9 @@ def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str)
 
 
 def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
-    """Store a backup, and do the daily work on that repository; raises HostError.
+    """Store a cluster backup, and run that repository's daily maintenance; raises HostError.
 
-    The caller holds the cluster's claim, so no other server writes there meanwhile.
+    The caller holds the cluster's claim, so no other server writes to the repository meanwhile.
     """
     opened = open_storage(spec, host)
     restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
@@ -163,7 +168,7 @@ def maintain(
     last: RepositoryMaintenance,
     find_expired: Callable[[], Sequence[str]],
 ) -> RepositoryMaintenance:
-    """Remove the expired snapshots, and read the next part. A damaged part is read again."""
+    """Remove the expired snapshots, and check the next part of the data, or a damaged one again."""
     now = host.clock.now()
     try:
         prepare(host, restic)
@@ -183,7 +188,7 @@ def maintain(
 
 
 def forget(restic: Restic, find_expired: Callable[[], Sequence[str]]) -> str:
-    """Remove the expired snapshots; return why that has failed, or ""."""
+    """Remove the expired snapshots; return the error, or ""."""
     try:
         if snapshot_ids := find_expired():
             restic.forget(snapshot_ids)
@@ -202,7 +207,7 @@ def _describe(error: HostError) -> str:
 def expired_of_cluster(
     backups: Sequence[ClusterBackup], lineage: str, every_s: int, now: float
 ) -> list[str]:
-    """Return the snapshots that a cluster may remove. Those of any other cluster stay."""
+    """Return the ids of this cluster's expired snapshots. Those of other clusters are kept."""
     own = [backup for backup in backups if backup.lineage == lineage]
     times = [backup.taken_at for backup in own]
     kept = retention.retained_of_periods(times, now) | retention.of_last_days(times, every_s)
@@ -210,9 +215,10 @@ def expired_of_cluster(
 
 
 def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float) -> list[str]:
-    """Return the snapshots that a node may remove from its repository, given the oldest first.
+    """Return the ids of the expired snapshots in a node's repository; `backups` is oldest first.
 
-    What stays of a volume stays of those that a restore needs with it, too.
+    If a snapshot of a volume is kept, so are the snapshots of the volumes that must be restored
+    with it.
     """
     all_runs = choice.runs(backups)
     recent = retention.of_last_days([run.taken_at for run in all_runs], every_s)
@@ -227,7 +233,7 @@ def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float
 
 
 def _companions(name: str, backups: Sequence[VolumeBackup]) -> set[str]:
-    """Return the names of a volume and of those that have shared a pause or a service with it."""
+    """Return a volume's name, and the volumes that have shared a pause or a service with it."""
     own = [backup for backup in backups if backup.volume == name]
     services = {service for backup in own for service in backup.services}
     names = {other for backup in own for other in (name, *backup.stored_with)}
@@ -235,9 +241,10 @@ def _companions(name: str, backups: Sequence[VolumeBackup]) -> set[str]:
 
 
 def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
-    """Return those of each period, and the last one before a volume was made anew or emptied.
+    """Return the runs kept for each period, and the last before a volume was recreated or emptied.
 
-    Consistent runs count apart from the others, and so do those that lack a volume or have a role.
+    Retention is applied separately to consistent runs, to runs that lack a volume, and to runs with
+    a role.
     """
     kinds: dict[object, list[choice.Run]] = {}
     for run in runs:

@@ -51,7 +51,7 @@ _NOT_SET_ASIDE = ("pending", "copied")
 
 
 def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Change]:
-    """Return the next changes. Each kind waits for those before it, which it depends on."""
+    """Return the next changes. Each kind waits for the earlier kinds, on which it depends."""
     return (
         [*_await_lost_volumes(records, swarm, now), *_advance_restores(records, swarm, now)]
         or [*publish_awaited(records, records.restores, swarm), *_label_nodes(records, swarm)]
@@ -65,16 +65,16 @@ def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Cha
 def _await_lost_volumes(
     records: ClusterRecords, swarm: SwarmLookup, now: float
 ) -> Iterator[Change]:
-    """Begin a restore for the volumes that a machine lacks which has a lost one's name.
+    """Record a restore for the volumes missing on a machine that has taken a lost one's name.
 
-    It waits for the owner. A service with one task that runs elsewhere is left alone.
+    That restore waits for the owner. A single-task service that is running elsewhere is left alone.
     """
     restores = []
     active = [each for each in records.restores if each.state != "ended"]
     locations = records.locations(swarm)
     for repository, volume in records.lost_volumes():
         if locations.location_of(volume.name) and not locations.is_unreachable(volume.name):
-            continue  # it has a live copy again, even if a move is blocking that
+            continue  # it has a live copy again, even if a move currently blocks that copy
         node, entry = records.nodes.get(repository.node), swarm.ready_node(repository.node)
         if node is None or entry is None or volume.name not in node.blocked:
             continue
@@ -152,7 +152,7 @@ def _advanced(
 
 
 def _next_state(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
-    """All restores of a batch stop their services together, and exchange together."""
+    """Advance a restore. All restores of a batch stop their services and exchange together."""
     batch = [each for each in records.restores if restore.batch and each.batch == restore.batch]
     if errors := [each for each in batch if each.error and each.state != "downloading"]:
         return failed(restore, f"the restore on {errors[0].node} has failed")
@@ -170,7 +170,10 @@ def _next_state(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestor
 
 
 def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
-    """Add the source's backups. Root there writes these, so they cannot name another repository."""
+    """Add the snapshots that the source has taken.
+
+    Root on the source writes that report, so it is not allowed to refer to another repository.
+    """
     repository = records.repository_of(restore.source) if restore.source else ""
     saved: dict[str, VolumeBackup] = {}
     for name, backup in save_result(restore, records).backups.items():
@@ -188,7 +191,7 @@ def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestor
 
 
 def _idle_node(restore: VolumeRestore, records: ClusterRecords) -> str:
-    """Return the node that has not begun its part, although the services are stopped for it."""
+    """Return the node that has not started its part, although the services are stopped for it."""
     if restore.state == "saving" and restore.source:
         return restore.source if save_result(restore, records).state in _NOT_SET_ASIDE else ""
     if restore.state != "exchanging" or not restore.changes_node:
@@ -222,7 +225,7 @@ def save_result(restore: VolumeRestore, records: ClusterRecords) -> SaveResult:
 
 
 def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> VolumeRestore:
-    """Return a restore that has failed. Its services run on, unless they lack their data."""
+    """Return the restore marked as failed. Its services keep running if they have their data."""
     restore = replace(restore, error=error, is_damaged=is_damaged)
     if restore.is_automatic and not is_damaged:  # its node tries again
         return restore
@@ -236,7 +239,7 @@ def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> V
 def _after_return(
     restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup
 ) -> VolumeRestore:
-    """Hold the services until they run where they ran before, or they could start anywhere."""
+    """Hold the services until they run on their previous nodes, or they could start anywhere."""
     if restore.source and save_result(restore, records).state != "returned":
         return restore
     if restore.is_awaited:
@@ -251,15 +254,16 @@ def _after_return(
 
 
 def _is_started(task: SwarmTask) -> bool:
-    """Whether it runs, or is meant to run only once and has done so."""
+    """Whether a task is running, or is meant to run only once and has completed."""
     is_one_shot = task.template.restart_condition != "any"
     return task.is_running or (is_one_shot and task.state == "complete")
 
 
 def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmLookup) -> bool:
-    """Whether its tasks run on its restored volumes. A task needs the label until it runs.
+    """Whether a service's tasks run on its restored volumes. Until then they need the label.
 
-    One that was killed for the exchange may still be listed, but has run since before that.
+    A task that was killed for the exchange may still be listed as running, but it started before
+    the exchange.
     """
     own = _holding(service, records.restores)
     if any(restore.state != "done" for restore in own):
@@ -286,7 +290,7 @@ def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmLoo
 def with_holds(
     store: SwarmStore, services: Iterable[SwarmService], restores: Sequence[VolumeRestore]
 ) -> SwarmStore:
-    """Return the store that a restored Swarm starts with, so that no task comes before a hold."""
+    """Add the holds to the store of a restored Swarm, so that no task starts before its hold."""
     for service in services:
         own = [each for each in restores if service.name in each.services]
         if own and not (service.is_job or is_held(service)):
@@ -328,7 +332,7 @@ def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
 
 
 def _label_nodes(records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change]:
-    """Yield the changes of labels. One stays for as long as its service has the constraint."""
+    """Yield the label changes. A label stays for as long as its service has the constraint."""
     allowed = {}
     unchanged = set()
     for service in swarm.services:
@@ -368,8 +372,8 @@ def _constrain_services(
 
 
 def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:
-    """A constraint without any record stays, since Consul may have lost its data."""
-    if not is_held(service):  # a second update, or a rollback would bring the constraint back
+    """Whether to release a service. A hold without a record stays: Consul may have lost data."""
+    if not is_held(service):  # update it again, or a rollback would restore the constraint
         had_it = constraint(service.name) in service.previous_template.constraints
         return had_it and not service.is_updating
     own = [each for each in records.restores if service.name in each.services]
@@ -385,7 +389,7 @@ def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) 
 def publish_awaited(
     records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: SwarmLookup
 ) -> Iterator[Change]:
-    """Yield the write of the list of the volumes that no container is to mount empty."""
+    """Yield the change that publishes which volumes no container may mount while they are empty."""
     holding = [
         each for each in restores if each.holds_services or (each.is_move and each.is_running)
     ]

@@ -32,7 +32,8 @@ from nodeagent.shared.records.volume_records import (
 )
 from nodeagent.spec.spec import NodeSpec
 
-EXCHANGE_WAIT_S = 600.0  # after a download, no backup begins for so long: it could take hours
+# No backup starts for this long after a download, since a backup could take hours.
+EXCHANGE_WAIT_S = 600.0
 RETRY_S = 60.0  # after a failure; for backups it doubles each time, up to `backups.every`
 RETURN_RETRY_S = 2.0  # for putting volumes back, since their services are stopped
 MAX_DOUBLINGS = 10
@@ -42,7 +43,7 @@ JOB = StartTransientUnit(
     (str(paths.LAUNCHER), "volumes-here"),
     (
         *("Nice=10", "CPUWeight=20", "IOWeight=20", "IOSchedulingPriority=7"),
-        "OOMScoreAdjust=500",  # the kernel is to kill restic, and not a database
+        "OOMScoreAdjust=500",  # the kernel should kill restic rather than a database
         "LogLevelMax=notice",
         f"ExecStopPost={paths.LAUNCHER} volumes-here --tidy",
     ),
@@ -50,7 +51,7 @@ JOB = StartTransientUnit(
 
 
 class VolumeTask(NamedTuple):
-    """A piece of the job's work."""
+    """One unit of the job's work."""
 
     kind: Literal["download", "exchange", "discard", "refuse", "save", "back up", "maintain"]
     restore_id: str = ""
@@ -58,11 +59,11 @@ class VolumeTask(NamedTuple):
 
 @frozen_dataclass
 class Blocked:
-    """What has been done about one volume that awaits a restore."""
+    """How one volume that awaits a restore is blocked."""
 
     place: str = ""  # where its directory belongs; "": it has data here
     has_link: bool = False  # False: that directory is missing anyway
-    is_created: bool = False  # the volume exists only for that
+    is_created: bool = False  # the volume was created only in order to block it
     is_pending: bool = False  # the volume is about to be created and blocked
 
 
@@ -74,7 +75,7 @@ class BlockedVolumes:
 
 
 class VolumesTimer:
-    """Starts the job when it has work, also on a node that is not ready or has no quorum."""
+    """Starts the job when it has work, even on a node that is not ready or has no quorum."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -99,7 +100,7 @@ def settings_digest(spec: NodeSpec, grant: Grant) -> str:
 
 
 def due_task(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> VolumeTask | None:
-    """Return what the job is to do next."""
+    """Return the job's next task, or None."""
     if restore := _due_restore(spec, grant, report, now) or _due_save(grant, report, now):
         return restore
     if spec.rehearsal or awaits_servers(grant, report, now):
@@ -110,7 +111,7 @@ def due_task(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> 
 
 
 def awaits_servers(grant: Grant, report: VolumeReport, now: float) -> bool:
-    """Whether the next part of a restore is about to be granted."""
+    """Whether the servers are about to grant the next phase of a restore."""
     times = [each.at for each in report.restores.values() if each.state == "downloaded"]
     saves = [report.saves.get(each.id, SaveResult()) for each in grant.saves]
     times += [each.at for each in saves if each.state in ("copied", "saved")]
@@ -137,7 +138,11 @@ def is_maintenance_due(last: RepositoryMaintenance, now: float) -> bool:
 
 
 def is_backup_due(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> bool:
-    """New settings are tried at once. A last attempt in the future had a wrong clock."""
+    """Whether a backup is due.
+
+    New settings are tested immediately. A last attempt dated in the future was made with a wrong
+    clock.
+    """
     every_s, age_s = spec.backups.every_s, abs(now - report.started_at)
     if grant.requested_at != report.requested_at:
         return True
@@ -151,7 +156,7 @@ def is_backup_due(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float
 def _due_restore(
     spec: NodeSpec, grant: Grant, report: VolumeReport, now: float
 ) -> VolumeTask | None:
-    """An exchange that has begun is finished, whatever the servers want by now."""
+    """Return the next restore task. A started exchange is finished, even if it was withdrawn."""
     granted_ids = {granted.id for granted in grant.restores}
     for restore_id, result in report.restores.items():
         if result.state == "exchanging":
@@ -195,7 +200,7 @@ def read_report(files: Files) -> VolumeReport:
 
 
 def published_text(host: Host) -> str:
-    """Return what the node is to publish for the servers; "" while it has no secret."""
+    """Return the record that the node publishes for the servers; "" until it has a secret."""
     secret = host.files.read(paths.VOLUMES_SECRET)
     if not secret:
         return ""

@@ -1,8 +1,8 @@
-"""The source's part of a restore or a move: sets its volumes aside, and backs them up.
+"""Sets volumes aside and backs them up, on the source node of a restore or a move.
 
-A link that leads nowhere takes each directory's place, so no container can start on it. The backup
-begins when the running ones have stopped, and therefore has every write. If the restore fails,
-the directories are put back. Each method can be repeated after a kill.
+A dangling symbolic link takes the place of each directory, so that no container can start on it.
+The backup starts once the running containers have stopped, and therefore contains every write. If
+the restore fails, the directories are put back. Each method can be repeated after a kill.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STOP_DELAY_S = 5.0  # for the Swarm to begin stopping a task
 
 @dataclass
 class NodeSave:
-    """The work on one restore. `record` makes the result durable; methods raise HostError."""
+    """The source node's work on a restore. `record` persists progress; methods raise HostError."""
 
     host: Host
     engine: VolumeEngine
@@ -43,7 +43,7 @@ class NodeSave:
     prepare_backup: Callable[[Mapping[str, Path], BackupRole], GroupBackup]
 
     def copy(self) -> None:
-        """Store the volumes of a move while they are in use, so that little is left for `save`."""
+        """Back up the volumes of a move while they are in use, to leave little for `save`."""
         places = self._find_places()
         self._refuse_other_containers()
         backup = self.prepare_backup(places, "precopy")
@@ -71,7 +71,7 @@ class NodeSave:
         self._update(state="saved", backups=backups, message=message)
 
     def put_back(self) -> None:
-        """Whatever else is in a volume's place by now is kept beside it."""
+        """Put the volumes back. Anything that is now in a volume's place is kept next to it."""
         with blocking.exchange_lock(self.host):
             for name, text in self.result.places.items():
                 place, aside = Path(text), self._aside(Path(text))
@@ -84,7 +84,7 @@ class NodeSave:
         self._update(state="returned", message="")
 
     def _find_places(self) -> dict[str, Path]:
-        """Return the directories. A restore leaves out those that have nothing to save."""
+        """Return the volumes' directories. A restore skips those that are missing or empty."""
         volumes, places = self.engine.volumes_by_name(), {}
         for name in self.granted.names:
             volume = volumes.get(name)
@@ -111,7 +111,7 @@ class NodeSave:
         return blocking.beside(place, purpose, self.granted.id) / place.name
 
     def _back_up(self, sources: Mapping[str, Path]) -> dict[str, VolumeBackup]:
-        """The repository is opened while the tasks stop."""
+        """Stop the tasks and take the snapshots. The repository is opened while the tasks stop."""
         backup = self.prepare_backup(sources, "" if self.granted.is_move else "replaced")
         self._stop_tasks()
         if not self.granted.is_move:
@@ -130,7 +130,7 @@ class NodeSave:
         return _described(backup, stored)
 
     def _stop_tasks(self) -> None:
-        """Wait for the Swarm to stop them. With the order start-first, it does not."""
+        """Wait for the Swarm to stop the tasks, then stop any that remain, as with start-first."""
         timeout_s = self.granted.stop_timeout_s
         for _ in polling.attempts(
             self.host.clock, interval_s=POLL_S, timeout_s=timeout_s + STOP_DELAY_S
@@ -148,7 +148,7 @@ class NodeSave:
                 raise HostError("move", "the volumes", f"{name} uses them, too", "stop that first")
 
     def _containers(self) -> list[ListedContainer]:
-        """Return those that have one of the volumes mounted."""
+        """Return the containers that mount one of the volumes."""
         containers = self.engine.containers()
         users = (local_volumes.users(name, containers) for name in self.granted.names)
         return list({each.id: each for found in users for each in found}.values())

@@ -1,4 +1,9 @@
-"""The job that backs up and restores a node's volumes. It can be killed at any point."""
+"""The job that carries out a node's volume tasks, in a transient unit.
+
+It asks schedule.py for the next task, delegates it, and records the result in the node's report.
+Backups are taken by group_backup.py. In a restore, set_aside.py saves the current data, and
+replace_volumes.py replaces the volume's directory. The job can be killed at any point.
+"""
 
 from __future__ import annotations
 
@@ -48,16 +53,16 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-MAX_RESULTS = 50  # of restores; they keep one from being carried out twice
+MAX_RESULTS = 50  # restore results to keep; they prevent a restore from running twice
 MAX_SAVES = 20
-POLL_S = 0.2  # for the grant, between two parts of a restore
+POLL_S = 0.2  # for the grant, between two phases of a restore
 _SERVERS_ARE_OLDER = "this node has a newer nodeagent than the servers"
 _UPGRADE = "finish the upgrade first, with nodeagent push CLUSTER --upgrade"
 
 
 @dataclass
 class VolumeJob:
-    """The caller has to hold paths.VOLUMES_LOCK."""
+    """One node's work on its volumes. The caller must hold paths.VOLUMES_LOCK."""
 
     spec: NodeSpec
     host: Host
@@ -105,7 +110,7 @@ class VolumeJob:
         self._update(is_running=False, attempts=attempts, error="", problem="")
 
     def _back_up_all(self, grant: Grant) -> bool:
-        """Return whether each volume was stored; raises HostError if the repository fails."""
+        """Back up all volumes, and return whether all succeeded; raises if the repository fails."""
         containers, volumes = self._containers(), self.engine.volumes_by_name()
         labels = local_volumes.labels_by_service(containers, grant.labels)
         shared, now = own_shared_storage(self.host), self.host.clock.now()
@@ -145,7 +150,7 @@ class VolumeJob:
         labels: local_volumes.Labels,
         earlier: Sequence[VolumeBackup],
     ) -> None:
-        """The containers are listed again, since the groups before may have taken hours."""
+        """Back up one group. Containers are listed again, as earlier groups can take hours."""
         writers = [
             writer
             for part in local_volumes.groups(names, self._containers())
@@ -159,7 +164,8 @@ class VolumeJob:
         created = {(name, each.created) for name, each in backup.described.items()}
         is_first = created.isdisjoint((each.volume, each.created) for each in earlier)
         if is_first and any(each.is_restored for each in backup.described.values()):
-            dump_commands = {}  # the restored dump may be all that is whole
+            # Do not overwrite the restored dump, which may be the only intact data.
+            dump_commands = {}
         writer_ids = tuple(writer.id for writer in writers)
         stored = replace(backup, writer_ids=writer_ids, dump_commands=dump_commands).run()
         for name, result in stored.results.items():
@@ -180,7 +186,7 @@ class VolumeJob:
         earlier: Sequence[VolumeBackup],
         role: BackupRole = "",
     ) -> GroupBackup:
-        """Return the next backup of these directories, as if no container wrote to them."""
+        """Prepare the next backup of these directories, without any writers or dump commands."""
         states = {state.name: state for state in self.report.volumes}
         described = {}
         for name, path in sources.items():
@@ -198,7 +204,8 @@ class VolumeJob:
                 services=state.services,
                 role=role or ("stray" if state.is_stray else ""),
             )
-        # restic skips a file that mmap has changed after a snapshot that was not consistent.
+        # Only a consistent snapshot can be a parent. restic would skip a file that was changed
+        # through mmap after an inconsistent snapshot.
         parent_ids = {
             each.volume: each.snapshot_id
             for each in earlier
@@ -219,7 +226,8 @@ class VolumeJob:
             return
         last = last.continued_for(restic.address, now)
         if is_maintenance_due(last, now):
-            self._update(maintenance=replace(last, at=now))  # it may be killed for its memory
+            # Record it first: it may be killed for using too much memory.
+            self._update(maintenance=replace(last, at=now))
             find_expired = functools.partial(self._expired, restic, grant)
             last = repositories.maintain(self.host, restic, last, find_expired)
         self._update(maintenance=last)
@@ -261,7 +269,8 @@ class VolumeJob:
             VolumeState(name, (), self.host.clock.now()) for name in created if name not in known
         ]
         volumes = (*self.report.volumes, *new)
-        # The next backup is due at once, so that this machine's own repository has them.
+        # Make the next backup due immediately, so that this machine's own repository has the
+        # volumes.
         self._update(
             volumes=tuple(
                 replace(each, is_active=True, is_stray=False) if each.name in created else each
@@ -288,7 +297,7 @@ class VolumeJob:
 
         def prepare_backup(sources: Mapping[str, Path], role: BackupRole) -> GroupBackup:
             restic = self._restic(grant.repository, grant.password, grant)
-            if granted.is_move and not role:  # its copy has just opened the repository
+            if granted.is_move and not role:  # the move's first copy has just opened the repository
                 return self._group_backup(restic, sources, list(save.result.backups.values()))
             repositories.prepare(self.host, restic)
             earlier = storage.volume_backups(grant.repository, restic.snapshots()[0])

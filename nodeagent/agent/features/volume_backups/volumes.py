@@ -40,13 +40,14 @@ from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
 
 MAX_NOTICES = 3  # of services that wait, in the status line
-# The job is started after a round, and its last run may not have ended when the servers answer it.
+# The job is started after a round, and its previous run may still be active when the servers
+# answer.
 RESTORE_POLL_S = 2.0
 
 
 @frozen_dataclass
 class VolumesState:
-    """This node's files and keys, and on a manager those of the whole cluster."""
+    """This node's files and Consul keys and, on a server, the whole cluster's records."""
 
     node: str
     grant_text: str | None = field(repr=False)
@@ -113,7 +114,7 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
     records, swarm, secrets = state.cluster
     changes = [*_grant_changes(records, swarm, secrets)]
     changes += restore_coordinator.changes(records, swarm, state.now)
-    # A server of an earlier release writes other grants, and would undo these for ever.
+    # A server with an earlier release writes different grants, and would keep undoing these.
     if changes and not records.outdated():
         return change(*changes)
     waiting = list(
@@ -125,7 +126,7 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
 
 
 def _own_grant(state: VolumesState, text: str) -> str:
-    """Return "" for the grant of an earlier machine with this name: its repository is not ours."""
+    """Return the grant, or "" if it belongs to an earlier machine with this name."""
     grant = json_records.parse(Grant, text)
     secret = json_records.load(NodeVolumes, state.published_text).secret
     return text if grant and grant.repository == repository_name(state.node, secret) else ""
@@ -134,7 +135,7 @@ def _own_grant(state: VolumesState, text: str) -> str:
 def _done(
     state: VolumesState, *, has_grant: bool, waiting: list[str], is_pending: bool = False
 ) -> Plan:
-    """Return the result, with a notice of services that wait, and of backups that fail."""
+    """Return the finished plan, with a notice about waiting services and failing backups."""
     notices = waiting[:MAX_NOTICES]
     if len(waiting) > MAX_NOTICES:
         notices.append(f"{len(waiting) - MAX_NOTICES} more services wait: see nodeagent backup")
@@ -154,7 +155,10 @@ def _done(
 def _grant_changes(
     records: ClusterRecords, swarm: SwarmLookup, secrets: ServerSecrets
 ) -> Iterator[Change]:
-    """Yield the writes to Consul. Every server makes the same ones, by compare-and-set."""
+    """Yield the changes that give each node its grant and record what the nodes report.
+
+    Every server plans the same changes, and applies them by compare-and-set.
+    """
     keys = records.keys
     for repository in records.repositories:
         reason = f"record which volumes of {repository.node} are backed up"
@@ -183,14 +187,14 @@ def _grant_changes(
         news += [(each.id, each.action) for each in grant.saves]
         reason = f"give {name} what it needs to back up its volumes"
         yield from records.write(keys.volume_grant(name), json_records.dump(grant), reason)
-    # Workers watch none of their own keys, and would find their grants only in their next round.
+    # Workers do not watch their own keys, and would otherwise see a grant only in their next round.
     digest = hashlib.sha256(repr(news).encode()).hexdigest()[:16]
     reason = "wake the workers for a backup or a restore of volumes"
     yield from records.write(keys.volumes_news, digest, reason)
 
 
 def _strays_by_node(records: ClusterRecords, swarm: SwarmLookup) -> dict[str, list[str]]:
-    """A copy counts before it exists, so that even its first backup is marked."""
+    """Return each node's stray volumes, even future ones, so that a first backup is marked too."""
     locations = records.locations(swarm)
     strays: dict[str, list[str]] = {}
     for volume in locations.volumes:
@@ -201,7 +205,7 @@ def _strays_by_node(records: ClusterRecords, swarm: SwarmLookup) -> dict[str, li
 
 
 def _service_labels(node: str, swarm: SwarmLookup) -> dict[str, dict[str, str]]:
-    """A dump's command may have a password, so only the nodes of its tasks get it."""
+    """Return the backup labels of only this node's services: a dump command may hold a password."""
     node_ids = {each.id for each in swarm.nodes if each.name == node}
     service_ids = {task.service_id for task in swarm.tasks if task.node_id in node_ids}
     labels = {

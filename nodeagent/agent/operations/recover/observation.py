@@ -38,13 +38,13 @@ class RecoveryState:
     """What can be observed from this server."""
 
     address: str
-    # Consul's; None if Consul does not answer here. Then only `database_error` and `copies` are
-    # known.
+    # Consul's Raft state. It is None if Consul does not answer here, and then only `database_error`
+    # and `copies` are known.
     raft: Raft | None
     leader: str = ""  # Consul's, as `ip:port`
-    former_address: str = ""  # of this server, where raft has it at another one
+    former_address: str = ""  # this server's address in Raft, if that differs
     answering: Set[str] = frozenset()  # other servers, in gossip or at their RPC port
-    # Servers alive in gossip and never in this raft: recreated machines, whatever their names.
+    # Servers that are alive in gossip but not in this Raft: recreated machines, under any name.
     unknown_servers: tuple[str, ...] = ()
     alive: Set[str] = frozenset()  # all living members of gossip, this server included
     is_native: bool = True  # else the Swarm is a classic one, which has no raft
@@ -53,7 +53,7 @@ class RecoveryState:
     swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
     database_error: str = ""  # Consul's error, if it exits because of a damaged database
 
-    # With a leader in Consul only
+    # These are known only if Consul has a leader.
     in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
     recorded_servers: Set[str] = frozenset()  # names of servers with a key of their own
     swarm_id: str = ""  # of the cluster's one Swarm, by the record
@@ -199,10 +199,10 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> Re
 
 
 def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
-    """Return the names of the servers that have a key of their own in Consul.
+    """Return the names of the servers that have their own key in Consul.
 
-    A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
-    keys stay, and show that the recovery is not finished.
+    A new leader automatically deregisters the servers that its gossip does not know. Their keys
+    remain, and show that the recovery is unfinished.
     """
     keys = kv_keys.KvKeys(spec.key_prefix)
     key_prefix = keys.server("")

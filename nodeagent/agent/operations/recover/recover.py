@@ -110,10 +110,10 @@ def evidence(state: RecoveryState) -> Iterator[str]:
 
 
 def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> None:
-    """Print the cluster's state and what `recover` would do, and change nothing.
+    """Print the cluster's state and what `recover` would do, without changing anything.
 
-    If the request names nobody, all servers that do not answer are assumed to be gone. Raises
-    RefusedError when `recover` would refuse.
+    If the request lists no lost servers, all servers that do not answer are assumed to be lost.
+    Raises RefusedError if `recover` would refuse.
     """
     state = observe(spec, host, request.copies_directory)
     for line in evidence(state):
@@ -152,10 +152,10 @@ def _is_cluster_intact(state: RecoveryState) -> bool:
 
 
 def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, apply: Apply) -> None:
-    """Recover or rejoin, printing each change before it is made, and then what to do next.
+    """Recover or rejoin. Print each change before it is made, and finally the next steps.
 
-    The agent runs no round meanwhile. Raises RefusedError if it must not be done, and HostError if
-    it is not done after ten minutes. Running it again continues from there.
+    The agent runs no rounds meanwhile. Raises RefusedError if recovering is unsafe, and HostError
+    if it has not finished after ten minutes. Running it again resumes the recovery.
     """
     run = _RecoveryRun(spec, host, request, say, apply)
     with between_rounds(host):
@@ -241,7 +241,7 @@ def _refuse_if_blocked(plan: Plan, state: RecoveryState) -> None:
 
 
 def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
-    """Have this server lead Consul alone, then the Swarm, then forget the servers that are gone."""
+    """Make this server Consul's only voter, then the only manager, and remove the lost servers."""
     if state.raft is None and state.database_error and "raft" not in state.copies:
         return _replace_damaged_database(spec, state, request)
     if state.raft is None:
@@ -256,10 +256,10 @@ def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan
 def _replace_damaged_database(
     spec: NodeSpec, state: RecoveryState, request: RecoveryRequest
 ) -> Plan:
-    """Move away a database that Consul cannot read: other servers have its contents, or none do.
+    """Move a database that Consul cannot read out of the way.
 
-    The only server of a cluster starts again with an empty database. Its Swarm still exists, and
-    the agent records it again.
+    In a larger cluster, the other servers have its contents. A cluster's only server starts again
+    with an empty database: its Swarm still exists, and the agent records it again.
     """
     is_alone = spec.servers == 1
     move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
@@ -279,7 +279,7 @@ def _lead_consul_alone(
     if not state.other_voters:
         return wait("Consul to lead alone")
     own_peers = [peer for peer in raft.peers if peer.address == state.address]
-    if state.former_address:  # the Swarm's other nodes know this manager by it, too
+    if state.former_address:  # the Swarm's other nodes also know this manager by that address
         return block(
             f"this server's address was {state.former_address} and is {state.address} now",
             fix=f"give this machine {state.former_address} back, or on your computer: "
@@ -334,10 +334,10 @@ def _block_on_living_server(name: str) -> Plan:
 
 
 def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
-    """Block because servers are alive that this server's Raft data does not know.
+    """Block because some live servers are unknown to this server's Raft data.
 
-    They joined while it was off, or replace those that are gone, and may have formed a cluster of
-    their own by now. `otherwise` says what to do if they have not.
+    They joined while this server was off, or they replace lost servers, and may have formed their
+    own cluster by now. `otherwise` is the advice for the case that they have not.
     """
     return block(
         f"this server's data does not know {', '.join(state.unknown_servers)}",
@@ -347,7 +347,7 @@ def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
 
 
 def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
-    """Once Consul has a leader, recover the Swarm and remove the servers that are gone."""
+    """Once Consul has a leader, recover the Swarm and remove the lost servers."""
     is_under_way = _is_under_way(spec, state, request)
     if state.is_native and state.swarm is None and is_under_way:
         return change(StartUnit(paths.ENGINE_UNIT))
@@ -376,9 +376,8 @@ def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: Recover
 def _is_under_way(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> bool:
     """Whether this run, or one that was killed, has made this server Consul's only voter.
 
-    That shows in one of three ways: this run has made copies; Consul still knows servers that are
-    gone and have no vote; or this server has the only vote of a cluster that should have more
-    servers.
+    There are three signs of that: this run has made copies; Consul still knows lost servers that
+    have no vote; or this server has the only vote in a cluster that should have more servers.
     """
     if state.copies:
         return True
@@ -400,11 +399,11 @@ def _final_plan(state: RecoveryState, request: RecoveryRequest) -> Plan:
 
 
 def _has_no_manager_quorum(state: RecoveryState, request: RecoveryRequest) -> bool:
-    """Whether the Swarm's managers have no quorum without those that are gone."""
+    """Whether the Swarm's managers have no quorum without the lost servers."""
     if not request.gone:
         return False
     gone = set(request.gone)
-    managers = state.managers | gone  # Consul may have forgotten them by itself
+    managers = state.managers | gone  # Consul may already have removed them
     remaining = managers - gone
     if len(remaining) < majority(len(managers)):
         return True
@@ -433,9 +432,9 @@ def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change,
 
 
 def _gone_without_vote(state: RecoveryState, request: RecoveryRequest) -> set[str]:
-    """Return the names of the servers that are gone and no longer have a vote.
+    """Return the names of the lost servers that no longer have a vote.
 
-    Servers that are gone and have a vote are removed by the step `members`, after `reaper.after`.
+    Lost servers that still have a vote are removed by the step `members`, after `reaper.after`.
     """
     voters = {peer.name for peer in state.other_voters}
     return set(request.gone) - state.answering - voters
@@ -444,7 +443,7 @@ def _gone_without_vote(state: RecoveryState, request: RecoveryRequest) -> set[st
 def _forget_gone_servers(
     spec: NodeSpec, state: RecoveryState, request: RecoveryRequest
 ) -> list[Change]:
-    """Take the servers that are gone out of the Swarm, and then out of Consul."""
+    """Return the changes that remove the lost servers from the Swarm, and then from Consul."""
     gone = _gone_without_vote(state, request)
     changes: list[Change] = []
     for node in state.swarm_nodes:
@@ -494,7 +493,7 @@ def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryReques
 
 
 def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
-    """Return the servers that do not answer, and may be gone for good."""
+    """Return the servers that do not answer, and may be permanently lost."""
     voters = {peer.name for peer in state.other_voters}
     servers = voters | state.managers | state.recorded_servers
     alive = state.alive - set(state.unknown_servers)  # these may reuse the names of lost servers

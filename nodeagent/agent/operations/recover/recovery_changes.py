@@ -160,7 +160,7 @@ class RestartEngineWithoutGossip:
 
 @frozen_dataclass
 class ForgetServer:
-    """Take a server that is gone out of Consul: its tokens, its membership, its entries."""
+    """Remove a lost server from Consul: its tokens, its membership and its catalogue entries."""
 
     name: str
     spec: NodeSpec

@@ -74,7 +74,7 @@ class RewriteSwarmLog:
 
 @frozen_dataclass
 class RenewSwarmCertificate:
-    """Give a stopped manager a valid certificate, which the CA's key in its own log signs."""
+    """Issue a new certificate to a stopped manager, signed with the CA key from its own log."""
 
     directory: Path
 
@@ -89,7 +89,10 @@ class RenewSwarmCertificate:
 
 
 def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
-    """Return what is left here; raises HostError, as when a leader is lost meanwhile."""
+    """Report what is left on this node, without changing anything.
+
+    Raises HostError, for example if a leader is lost meanwhile.
+    """
     interfaces = host.network.interfaces()
     address = find_address(spec.address, interfaces)
     consul = _survey_consul(spec, host) if address else ConsulSurvey()
@@ -128,10 +131,10 @@ def _survey_consul(spec: NodeSpec, host: Host) -> ConsulSurvey:
 
 
 def _has_consul_leader(host: Host) -> bool:
-    """A leader does not count if the Raft has it at a former address for good.
+    """Whether Consul has a leader, unless Raft is stuck with that leader's former address.
 
-    With fewer than three servers it never corrects that (consul agent/consul/leader.go,
-    `joinConsulServer`), and no server then finds it among the voters.
+    With fewer than three servers, Consul never corrects the address (consul agent/consul/leader.go,
+    `joinConsulServer`), and no server then finds the leader among the voters.
     """
     if host.consul.self() is None:
         return False
@@ -176,7 +179,7 @@ def _read_membership(host: Host) -> JsonObject:
 
 
 def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
-    """Return the addresses of the managers that the Engine turns to when it starts."""
+    """Return the addresses of the managers that the Engine contacts when it starts."""
     if membership.get("JoinInProgress"):
         return (without_port(membership["RemoteAddr"]),)
     try:
@@ -189,7 +192,8 @@ def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
 def _has_swarm_leader(host: Host) -> bool:
     """Whether this is a manager that reaches its leader; a stopped Engine is not started.
 
-    A leader goes on answering for up to 20 s after it has lost the others, so they are tried.
+    A leader keeps answering for up to 20 s after it has lost the other managers, so the connections
+    to them are tested too.
     """
     if not host.systemd.unit(paths.ENGINE_UNIT).is_active:
         return False
@@ -205,7 +209,7 @@ def _has_swarm_leader(host: Host) -> bool:
 
 
 def _gossip_peers(host: Host) -> tuple[str, ...] | None:
-    """Return those in the network `ingress`, which all nodes have unless it was removed."""
+    """Return the peers of the network `ingress`, which all nodes have unless it was removed."""
     for network in host.engine.query("/networks") or ():
         if network.get("Ingress"):
             peers = (host.engine.query(f"/networks/{network['Id']}") or {}).get("Peers")
@@ -221,7 +225,7 @@ def carry_out(
 ) -> None:
     """Print and apply each change, between the agent's rounds; raises RefusedError or HostError.
 
-    A daemon without a leader is slow to answer at times, so the task then begins again.
+    A daemon without a leader is sometimes slow to answer. The task then starts again.
     """
     refuse_if_paused(host.files)
     with between_rounds(host):
@@ -248,7 +252,7 @@ class _Node:
     copies: Path
 
     def lead_consul(self) -> Iterator[Change]:
-        """Have Consul continue with this server alone, at its present address."""
+        """Make this server Consul's only voter, at its current address."""
         if _has_consul_leader(self.host):
             return
         node_id = (self.host.files.read(paths.CONSUL_NODE_ID) or "").strip()
@@ -258,11 +262,11 @@ class _Node:
         yield MakeOnlyVoter(RaftPeer(node_id, name, self.task.address))
 
     def follow_consul(self) -> Iterator[Change]:
-        """Have Consul get its data from another server."""
+        """Make Consul replicate its data from another server."""
         yield from self._replace_consuls_data(bootstrap_expect=None)
 
     def empty_consul(self) -> Iterator[Change]:
-        """Have Consul begin anew, together with all other servers."""
+        """Make Consul start with no data, together with all other servers."""
         yield from self._replace_consuls_data(bootstrap_expect=self.spec.servers)
 
     def _replace_consuls_data(self, bootstrap_expect: int | None) -> Iterator[Change]:
@@ -274,10 +278,10 @@ class _Node:
             yield MoveDataAway(paths.CONSUL_DATA / "raft", self.copies / "raft")
 
     def lead_swarm(self) -> Iterator[Change]:
-        """Make this the Swarm's only manager.
+        """Make this node the Swarm's only manager.
 
-        `--force-new-cluster` keeps the manager's old address, whatever it is given
-        (docker/for-linux#523). So for a new address, the log is written anew.
+        `--force-new-cluster` keeps the manager's old address, whichever address it is given
+        (docker/for-linux#523). For a new address, the log is therefore rewritten.
         """
         if _has_swarm_leader(self.host):
             return
@@ -297,9 +301,9 @@ class _Node:
         yield from force_new_swarm_cluster(address)
 
     def follow_swarm(self) -> Iterator[Change]:
-        """Have the Engine turn to another manager, and stay the node that it is.
+        """Point the Engine at another manager, and keep its node identity.
 
-        It takes that for a join that was interrupted (moby daemon/cluster/noderunner.go, `start`).
+        The Engine treats this as an interrupted join (moby daemon/cluster/noderunner.go, `start`).
         A manager without a log then joins the Raft again, as after a promotion.
         """
         if _has_swarm_leader(self.host) or not _read_membership(self.host):
@@ -316,20 +320,20 @@ class _Node:
         yield StartUnit(paths.ENGINE_UNIT)
 
     def restart_engine(self) -> Iterator[Change]:
-        """Start a manager again. One that has failed at its start does not retry by itself."""
+        """Restart a manager's Engine, which does not retry automatically after a failed start."""
         if not _has_swarm_leader(self.host):
             yield from self._stop_engine(is_copied=False)
             yield StartUnit(paths.ENGINE_UNIT)
 
     def leave_swarm(self) -> Iterator[Change]:
-        """Give up a node that the Swarm has removed; the agent joins again."""
+        """Discard the state of a node that the Swarm has removed. The agent then joins again."""
         if _read_membership(self.host):
             yield StopEngine()
             yield MoveDataAway(_swarm_directory(self.host), self.copies / "swarm")
             yield StartUnit(paths.ENGINE_UNIT)
 
     def _stop_engine(self, *, is_copied: bool = True) -> Iterator[Change]:
-        """On a manager, also copy its state, and renew its certificate if that has expired."""
+        """Stop the Engine. On a manager, also copy its state and renew an expired certificate."""
         directory = _swarm_directory(self.host)
         yield StopEngine()
         files = self.host.engine_program.swarm_files(directory)
@@ -341,7 +345,7 @@ class _Node:
             yield RenewSwarmCertificate(directory)
 
     def _at_own_address(self, membership: JsonObject) -> JsonObject:
-        """Return docker-state.json with the task's address wherever it has the advertised one."""
+        """Return docker-state.json with the old advertised address replaced by the task's."""
         old = without_port(membership.get("AdvertiseAddr") or "")
         if not old or interface_with_address(old, self.host.network.interfaces()):
             return membership
@@ -356,7 +360,7 @@ class _Node:
         return WriteFile(path, json.dumps(membership), KEEP_MODE)
 
     def forget(self) -> Iterator[Change]:
-        """Take the servers that are gone out of the Swarm, and then out of Consul."""
+        """Remove the lost servers from the Swarm, and then from Consul."""
         for node_id in self.task.node_ids:
             for node in self.host.engine.swarm_nodes():
                 if node.id == node_id and not node.is_reachable:
@@ -371,8 +375,8 @@ class _Node:
     def redirect_gossip(self) -> Iterator[Change]:
         """Bring a worker back into the managers' gossip, without a restart.
 
-        Once a minute it tries the managers that it knew when it started, and no others (moby
-        libnetwork/networkdb/cluster.go, `rejoinClusterBootStrap`).
+        Once a minute, the worker contacts the managers that it knew when it started, and no others
+        (moby libnetwork/networkdb/cluster.go, `rejoinClusterBootStrap`).
         """
         first_manager = without_port(_read_membership(self.host).get("RemoteAddr") or "")
         in_use = {member.address for member in self.host.consul.members() if member.alive}

@@ -1,1 +1,10 @@
-"""`nodeagent restore` on a server of a running cluster."""
+"""`nodeagent restore` on a server of a running cluster.
+
+- restore.py resolves the request, prints the plan and records it.
+- volume_plan.py chooses the volumes, their snapshots and their nodes.
+- pins.py constrains services whose volumes go to another node.
+- swarm_objects.py recreates services, secrets, configs and networks.
+- waiting.py follows the restore until the services are up.
+
+A whole cluster is restored by `features/cluster_backups/cluster_restore.py` instead.
+"""

@@ -20,7 +20,7 @@ _KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
 
 
 def check_admitted(restore: VolumeRestore, swarm: SwarmLookup) -> None:
-    """Raise RefusedError unless its services can run on the new node once they are pinned."""
+    """Raise RefusedError unless the services can run on the target node once they are pinned."""
     node, commands = swarm.ready_node(restore.node), []
     for service in swarm.services_of(restore):
         pinned = SwarmService.with_spec(_pinned(service, restore))
@@ -45,7 +45,7 @@ def _pin_of(service: SwarmService, restore: VolumeRestore) -> str:
 
 
 def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
-    """Return its spec with the constraint of its volume, in place of one that names the node."""
+    """Return a service's spec with its volume's constraint in place of any that names a node."""
     pin, replaced = _pin_of(service, restore), _naming_a_node(service)
     constraints = [each for each in service.template.constraints if each not in replaced]
     if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
@@ -54,7 +54,7 @@ def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
 
 
 def pin_services(host: Host, restore: VolumeRestore) -> None:
-    """A task on the live copy meets the new constraint, and keeps running. Raises HostError."""
+    """Pin the services; raises HostError. A task on the live copy keeps running."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
         swarm = SwarmLookup.read(host)
         specs = [(each, _pinned(each, restore)) for each in swarm.services_of(restore)]
@@ -68,7 +68,7 @@ def pin_services(host: Host, restore: VolumeRestore) -> None:
 
 
 def stack_file_lines(restore: VolumeRestore, swarm: SwarmLookup) -> Iterator[str]:
-    """Yield what the next deployment needs, in order to find the volumes."""
+    """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
     for service in backup_volumes.users(swarm.by_name, restore.names):
         if _pinned(service, restore) != service.spec:
             replaced, pin = _naming_a_node(service), _pin_of(service, restore)

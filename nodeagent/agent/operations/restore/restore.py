@@ -49,7 +49,7 @@ from nodeagent.spec.spec import NodeSpec
 
 
 def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBackups:
-    """Return what the storage has, or what it has of the request's subject. It needs no quorum."""
+    """Return all backups in the storage, or those of the requested name. It needs no quorum."""
     records = read_if_possible(spec, host)
     grant = schedule.read_grant(host.files)
     credentials = Credentials(records.credentials or (grant.credentials if grant else {}))
@@ -77,17 +77,17 @@ def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBacku
 
 @frozen_dataclass
 class RestoreOperation:
-    """One request. `run` raises UsageError, RefusedError and HostError."""
+    """One restore request. `run` raises UsageError, RefusedError and HostError."""
 
     spec: NodeSpec
     host: Host
     tools: BackupTools
     request: RestoreRequest
     say: Callable[[str], None]
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     given_backup: contents.Backup | None = field(
         default=None, repr=False
-    )  # objects come only from this
+    )  # the only source of objects
 
     def run(self) -> None:
         if not self.spec.is_server:
@@ -141,7 +141,7 @@ class RestoreOperation:
     def _with_source_if_possible(
         self, planner: VolumePlanner, restore: VolumeRestore
     ) -> VolumeRestore:
-        """Say whether what a restore replaces is backed up first."""
+        """Print whether the current data is backed up first; if not, drop the source."""
         if not restore.source:
             return restore
         subject = f"What {restore.source} has in {' and '.join(restore.names)} now"
@@ -166,7 +166,7 @@ class RestoreOperation:
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
 
-    # -- what is meant
+    # -- Resolving the request
 
     def _find_subject(self, swarm: SwarmLookup) -> RestoreSubject:
         request = self.request
@@ -177,7 +177,7 @@ class RestoreOperation:
         if request.kind != "stack" and request.name in swarm.by_name:
             return RestoreSubject([swarm.by_name[request.name]])
         present = self._members(swarm.services, request.name)
-        # A new stack is in no backup, and that is not worth downloading all of them.
+        # A new stack is in no backup, and it is not worth downloading all backups to find that out.
         is_local = bool(present) and not request.selection.at
         for backup in self._local_backups() if is_local else self._backups():
             if saved := self._members(list(backup.services.values()), request.name):
@@ -188,7 +188,7 @@ class RestoreOperation:
         return RestoreSubject(present)
 
     def _members(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
-        """Return the service of this name, or else those of that stack."""
+        """Return the service with this name, or else the services of the stack with this name."""
         kind = self.request.kind
         named = [each for each in services if each.name == name and kind != "stack"]
         return named or [each for each in services if each.stack == name and kind != "service"]
@@ -203,14 +203,14 @@ class RestoreOperation:
             return RestoreSubject(users, volumes=[name], former_names={name: request.name})
         if users:
             return RestoreSubject(users, volumes=[name])
-        # Root on a node has written these names, so none of them may be a path.
+        # Root on a node wrote these names, so paths are not accepted.
         last = [each for each in self._all_volumes.volumes if each.volume == name][-1:]
         others = [other for each in last for other in each.stored_with if "/" not in other]
         unused = [other for other in others if not backup_volumes.users(swarm.by_name, [other])]
         return RestoreSubject(volumes=[name, *unused])
 
     def _find_renamed(self, swarm: SwarmLookup) -> RestoreSubject:
-        """Pair a service's volumes with the other's by their targets, and a stack's by name."""
+        """Resolve --as: match a service's volumes by mount target, and a stack's by name."""
         old, new = self.request.name, self.request.new_name
         users = self._members(swarm.services, new)
         if self.request.kind != "stack" and new in swarm.by_name:
@@ -256,7 +256,7 @@ class RestoreOperation:
             return lack
         return f"the Swarm has {name}, and {lack}: remove it first, if it is to be replaced"
 
-    # -- reading backups
+    # -- Reading backups
 
     @cached_property
     def _storage(self) -> Storage:
@@ -281,10 +281,11 @@ class RestoreOperation:
         return self._storage.read_volumes(stored, names, lambda name: not wanted or name in volumes)
 
     def _backups(self) -> Iterator[contents.Backup]:
-        """Yield the cluster's backups that can be opened, the best first.
+        """Yield the cluster backups that can be decrypted, best first.
 
-        That is the newest up to --at. Those on this node need no storage, so without a time they
-        come first. With an exact time, as that of a volume's backup, later ones come last.
+        The best is the newest up to --at. Without --at, this node's own copies come first, because
+        they need no storage. With an exact time, such as that of a volume's snapshot, later backups
+        come last.
         """
         if self.given_backup is not None:
             yield self.given_backup
@@ -302,13 +303,13 @@ class RestoreOperation:
             yield from self._opened([name for name in names if _time_of(name) > end])
 
     def _local_backups(self) -> Iterator[contents.Backup]:
-        """Yield the backups on this node, the newest first, but for those dated in the future."""
+        """Yield the backups on this node, newest first, except those dated in the future."""
         end = self.host.clock.now() + CLOCK_TOLERANCE_S
         local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         return self._opened([name for name in local[::-1] if _time_of(name) <= end])
 
     def _opened(self, names: Sequence[str]) -> Iterator[contents.Backup]:
-        """Yield these backups, but for those that another cluster has sent, such as a rehearsal."""
+        """Decrypt and yield these backups, except those of another cluster, such as a rehearsal."""
         key = contents.encryption_key(load_node_secrets(self.spec, self.host), self.host.pki)
         for name in names:
             with contextlib.suppress(RefusedError):
@@ -327,7 +328,7 @@ class RestoreOperation:
             return True
         return manifest.lineage in (records.lineage(self.host), *self.request.selection.sources)
 
-    # -- changing
+    # -- Changing the cluster
 
     def _restore_object(self) -> None:
         request = self.request
@@ -348,7 +349,7 @@ class RestoreOperation:
             create_from_backup(kind, name, backup, self.tools, self.say, new_name=request.new_name)
 
     def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> None:
-        """Refuse if a replica that is stopped for its restore could start beside another one."""
+        """Refuse if a replica that is stopped for its restore could start next to another one."""
         targets = {restore.node for restore in restores}
         services = [
             service
@@ -405,7 +406,7 @@ class RestoreOperation:
                     self.say(line)
 
     def _start_empty(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
-        """End all that the subject waits for. No volume is changed."""
+        """Cancel the restores that the services are waiting for (--empty). No volume is changed."""
         records, subject = planner.records, planner.subject
         names = {service.name for service in subject.services}
         volumes = {*subject.volumes}

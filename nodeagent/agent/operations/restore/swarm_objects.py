@@ -43,22 +43,22 @@ def create_from_backup(
     new_name: str = "",
     is_held: bool = False,
 ) -> None:
-    """Create an object that the backup has; `report` gets a line for each that is created.
+    """Create an object from a backup, and call `report` for each object that is created.
 
-    A service that `is_held` starts no task until its volumes are restored. Raises HostError.
+    With `is_held`, a service starts no task until its volumes are restored. Raises HostError.
     """
-    assert backup.store is not None  # a backup without one has no objects
+    assert backup.store is not None  # a backup without a store has no objects
     restorer = _ObjectRestorer(backup, backup.store, tools.swarm_contents(), tools, report, is_held)
     restorer.ensure_object(kind, name, new_name)
 
 
 @dataclass
 class _ObjectRestorer:
-    """Creates objects of a backup, and first those that they depend on."""
+    """Creates objects from a backup, starting with the objects that they depend on."""
 
     backup: Backup
     store: SwarmStore
-    present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
+    present: JsonObject  # the Swarm's objects, as `BackupTools.swarm_contents` lists them
     tools: BackupTools
     report: Callable[[str], None]
     is_held: bool
@@ -98,9 +98,9 @@ class _ObjectRestorer:
         return definition
 
     def _service_definition(self, saved: JsonObject) -> JsonObject:
-        """Return a service's spec with the present ids of its secrets, configs and networks.
+        """Return a service's spec with the current ids of its secrets, configs and networks.
 
-        Those that are missing are created.
+        Missing objects are created.
         """
         service = SwarmService.with_spec(saved)
         hold = holds.constraint(service.name)

@@ -31,21 +31,21 @@ from nodeagent.shared.volume_locations import Locations
 
 @frozen_dataclass
 class RestoreRequest:
-    """The arguments of one `nodeagent restore` that names something; "" where none is given."""
+    """The arguments of a `nodeagent restore` with a name; "" for each that is not given."""
 
     kind: str  # service | stack | volume | secret | config | network; "": a service or a stack
     name: str
-    directory: str  # what the owner calls the cluster, for the commands in messages
+    directory: str  # the cluster directory's name, for the commands in messages
     selection: choice.Selection = choice.Selection()
     node: str = ""
     new_name: str = ""  # --as
     keep: tuple[str, ...] = ()  # volumes that are left as they are
-    is_empty: bool = False  # --empty: all of them are
+    is_empty: bool = False  # --empty: no volume is restored
     is_plan: bool = False
 
     @property
     def command(self) -> list[str]:
-        """The words that the owner has typed, without the selection."""
+        """The command line as it was typed, without --at and --from."""
         what = "/".join(filter(None, (self.kind, self.name)))
         words = ["nodeagent", "restore", self.directory, what]
         options = [("--as", self.new_name), ("--node", self.node)]
@@ -56,17 +56,17 @@ class RestoreRequest:
 
 @frozen_dataclass
 class RestoreSubject:
-    """What a request means."""
+    """The services and volumes that a restore request refers to."""
 
-    services: Sequence[SwarmService] = ()  # that are to get the data
-    backup: Backup | None = None  # has those of them that the Swarm lacks
-    volumes: Sequence[str] = ()  # only those that were named themselves
-    former_names: Mapping[str, str] = field(default_factory=dict)  # by the new ones, with --as
+    services: Sequence[SwarmService] = ()  # the services that receive the data
+    backup: Backup | None = None  # contains those services that the Swarm lacks
+    volumes: Sequence[str] = ()  # only volumes that were requested by name
+    former_names: Mapping[str, str] = field(default_factory=dict)  # for --as, by new name
 
 
 @frozen_dataclass
 class VolumePlanner:
-    """Plans for one request, in the cluster as it is now."""
+    """Plans one request against the current state of the cluster."""
 
     request: RestoreRequest
     subject: RestoreSubject
@@ -82,12 +82,12 @@ class VolumePlanner:
     def _locations(self) -> Locations:
         return self.records.locations(self.swarm)
 
-    # -- which volumes
+    # -- Volumes
 
     def wanted(self) -> list[VolumeRestore]:
-        """Return a restore, without backups, for each node on which the subject has data.
+        """Return a restore, without snapshots yet, for each node on which the subject has data.
 
-        With a volume come the others of each service that writes to it.
+        A volume is restored together with the other volumes of every service that writes to it.
         """
         subjects = {service.name for service in self.subject.services}
         places = [place for service in self.services.values() for place in self._places(service)]
@@ -108,7 +108,7 @@ class VolumePlanner:
         return restores
 
     def _bound(self, place: VolumeRestore, subjects: set[str]) -> tuple[WantedVolume, ...]:
-        """Return the volumes that have to be restored together; all, for a task that moves."""
+        """Return the volumes that must be restored together; all of them if the task moves."""
         if place.services[0] in subjects and not self.subject.volumes:
             return place.volumes
         return tuple(
@@ -120,7 +120,7 @@ class VolumePlanner:
     def _with_named_volumes(
         self, found: Sequence[VolumeRestore], names: Sequence[str]
     ) -> list[VolumeRestore]:
-        """Return the restores of these volumes, also of those that no service writes to."""
+        """Return the restores of these volumes, including volumes that no service writes to."""
         found = [each for each in found if set(each.names) & set(names)]
         if self.request.kind == "volume" and len(found) > 1:
             found = self._only_one(found)
@@ -137,7 +137,7 @@ class VolumePlanner:
         return restore
 
     def _home(self, location: Location | None) -> dict[str, str]:
-        """Return a recorded node by its repository; "" for one that is not live."""
+        """Return a location as {repository: node}; the node is "" if it is not live."""
         if location is None:
             return {}
         if self._locations.is_lost(location):
@@ -146,7 +146,7 @@ class VolumePlanner:
         return {self.records.repository_of(node): node if node in self.records.nodes else ""}
 
     def _only_one(self, found: Sequence[VolumeRestore]) -> list[VolumeRestore]:
-        """Return the one that is meant, where several nodes have a volume of one name."""
+        """Return the intended restore if several nodes have a volume of that name, or refuse."""
         nodes = {self.request.node, *map(_node_of, self._whole_sources)}
         meant = [each for each in found if _node_of(each.repository) in nodes - {""}]
         if len(meant) == 1:
@@ -174,7 +174,7 @@ class VolumePlanner:
         return [each.lower() for each in self.request.selection.sources if ":" not in each]
 
     def _places(self, service: SwarmService) -> Iterator[VolumeRestore]:
-        """Yield its volumes on each node that has had them last."""
+        """Yield a restore of the service's volumes for each node that last had them."""
         awaited = [
             each
             for each in self.records.restores
@@ -198,7 +198,7 @@ class VolumePlanner:
             yield VolumeRestore("", self.now, volumes, (service.name,), repository, node)
 
     def _present_homes(self, service: SwarmService) -> dict[str, str]:
-        """Return the nodes with its data by their repositories; "" for one that is not live."""
+        """Return {repository: node} for a service's data; the node is "" if it is not live."""
         if recorded := self._home(self._locations.location_of_service(service)):
             return recorded
         names = [node.name for node in self.swarm.nodes_of(service)]
@@ -215,7 +215,7 @@ class VolumePlanner:
         return {name: _node_of(name) if self.records.is_live(name) else "" for name in repositories}
 
     def _named_home(self, homes: Mapping[str, str]) -> dict[str, str]:
-        """Return the one of a service's nodes that --from or --node names."""
+        """Return {repository: node} for the service's node that --from or --node selects."""
         if sources := self._whole_sources:
             source = sources[-1]
             own = [name for name in homes if source in (name, _node_of(name))]
@@ -229,10 +229,10 @@ class VolumePlanner:
             own = without_node
         return {(own or [self.records.repository_of(self.request.node)])[0]: self.request.node}
 
-    # -- from which backups, and onto which nodes
+    # -- Snapshots and target nodes
 
     def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[choice.Choice]:
-        """Return the restores with their backups and nodes, ready to be recorded."""
+        """Return the restores with their snapshots and target nodes, ready to be recorded."""
         request = self.request
         choice.check_sources(stored, request.selection)
         stored = replace(stored, cluster=())
@@ -245,7 +245,7 @@ class VolumePlanner:
         for each in choices:
             if each.missing:
                 raise RefusedError(choice.missing_text(each, request.selection, request.command))
-        if reasons := [doubt.reason for each in choices for doubt in each.doubts]:
+        if reasons := [ambiguity.reason for each in choices for ambiguity in each.ambiguities]:
             raise RefusedError(choice.refusal(reasons, chooser.options(choices), request.command))
         placed = [self._with_node(each) for each in choices]
         targets = [(each.node, name) for each in placed for name in each.names]
@@ -298,7 +298,7 @@ class VolumePlanner:
         return replace(restore, node=node, consul_id=live[node].consul_id, source=source)
 
     def why_not_saved(self, restore: VolumeRestore) -> str:
-        """Return why a restore's source cannot back up what it has; "" if it is expected to."""
+        """Return why the source cannot back up its current data; "" if that is expected to work."""
         source = self.records.nodes[restore.source]
         if outdated := self.records.outdated(restore.source, restore.node):
             return f"{outdated[0]} has an earlier release"
@@ -310,10 +310,10 @@ class VolumePlanner:
         return ""
 
     def _completed(self, restore: VolumeRestore, batch: Sequence[VolumeRestore]) -> VolumeRestore:
-        """Add what the servers need to hold its services, and no others."""
+        """Add the fields that the servers need to hold the restore's services, and no others."""
         request, superseded = self.request, self._superseded(restore)
         services = [self.services[name] for name in restore.services]
-        # One that runs, and cannot run on that node, would only be stopped.
+        # A running service that cannot run on the target node would only be stopped.
         services = [
             service
             for service in services
@@ -349,7 +349,7 @@ class VolumePlanner:
         )
 
     def _has_data_to_save(self, restore: VolumeRestore) -> bool:
-        """A node that takes the place of a lost one has none, unless it has a stray copy."""
+        """Whether the source has data. A lost node's replacement has none, except a stray copy."""
         node = self.swarm.ready_node(restore.source)
         reported = self._locations.reported_volumes(node) if node else None
         if reported is None or not all(map(self._locations.is_unreachable, restore.names)):
@@ -357,7 +357,7 @@ class VolumePlanner:
         return any(name in reported or name.startswith("/") for name in restore.names)
 
     def leaves_node(self, restore: VolumeRestore) -> bool:
-        """Whether its volumes were on another node: a live one, or one that the record has."""
+        """Whether the restore takes its volumes away from another node, live or only recorded."""
         recorded = {self._recorded_node(name) for name in restore.names} - {"", restore.node}
         return restore.changes_node or bool(recorded)
 
@@ -366,7 +366,7 @@ class VolumePlanner:
         return any(names & set(each.services) for each in self.records.restores)
 
     def _other_nodes(self, service: SwarmService, restore: VolumeRestore) -> tuple[str, ...]:
-        """Return the nodes on which it may run as it does now, while the backups are downloaded."""
+        """Return the nodes on which a service may keep running while the snapshots download."""
         if restore.changes_node:
             return tuple(node.id for node in self.swarm.nodes if node.name == restore.source)
         own = [each for each in self.records.restores if service.name in each.services]
@@ -375,7 +375,7 @@ class VolumePlanner:
         return tuple(sorted(node.id for node in self.swarm.nodes_of(service)))
 
     def _superseded(self, restore: VolumeRestore) -> list[VolumeRestore]:
-        """Return the earlier restores whose place this one takes."""
+        """Return the earlier restores that this restore replaces."""
         has_one_node = all(
             backup_volumes.is_single(self.services[name]) for name in restore.services
         )
@@ -400,9 +400,9 @@ class VolumePlanner:
 
 
 def undo_command(done: VolumeRestore, planner: VolumePlanner) -> list[str]:
-    """Return the command that restores what a restore has replaced.
+    """Return the command that restores the data which a restore has replaced.
 
-    Its time and its repository name one run of backups, whatever else the storage has.
+    Its time and its repository identify one backup run, whatever else the storage contains.
     """
     backup, saved = done.saved[0], {each.volume for each in done.saved}
     selection = choice.Selection(exact_time(backup.taken_at), (backup.repository,))
@@ -427,7 +427,7 @@ def refuse_outdated(nodes: Sequence[str], directory: str) -> None:
 
 
 def refuse_if_set_aside(restore: VolumeRestore, records: ClusterRecords, directory: str) -> None:
-    """Its source would not put its volumes back if another restore took this one's place."""
+    """Refuse to replace a restore whose source would then never put its volumes back."""
     is_live = records.report_of(restore.source, restore.source_id) is not None
     has_returned = save_result(restore, records).state == "returned"
     has_begun = restore.is_move or restore.state != "downloading"
@@ -443,6 +443,6 @@ def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
 
 
 def _node_of(repository: str) -> str:
-    """Return the node in a repository's name; a node's own name stays as it is."""
+    """Return the node's name from a repository's name; a node's name is returned unchanged."""
     node, _, digest = repository.rpartition("-")
     return node if len(digest) == 16 else repository

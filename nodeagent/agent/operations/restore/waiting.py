@@ -31,7 +31,7 @@ from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 1.0
 PROGRESS_INTERVAL_S = 30.0
-RETRY_TIMEOUT_S = 45.0  # for a node to get new credentials, and to try them
+RETRY_TIMEOUT_S = 45.0  # for a node to receive new credentials and test them
 START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
 CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
 Say = Callable[[str], None]
@@ -43,7 +43,7 @@ _ACTIVITIES = {
 
 
 class RestoreFailed(RefusedError):
-    """Another attempt may succeed."""
+    """The restore has failed, but another attempt may succeed."""
 
     exit_code = Exit.WAITING
 
@@ -110,7 +110,8 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
             return
         restored = records.restored
         members = [member for member in host.consul.members() if member.alive]
-        if spec.rehearsal and restored.unassigned:  # no former node returns, and no more will come
+        # Former nodes never return, and no more machines will come.
+        if spec.rehearsal and restored.unassigned:
             replacements.assign_all(spec, host, records, members)
             continue
         absent = {node.repository for node in restored.unassigned}
@@ -121,7 +122,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
             if each.node or each.repository not in absent
         ]
         _report_progress(running, waited_s, said_at, say)
-        # An early failure may be that of the credentials which the backup had.
+        # An early failure may be caused by outdated credentials from the backup.
         failing = [each.id for each in running if each.error or each.node not in records.nodes]
         failing_since = {id_: failing_since.get(id_, waited_s) for id_ in failing}
         has_hope = any(
@@ -168,7 +169,7 @@ def _describe_unfinished(
 
 
 def until_released(host: Host, names: Collection[str]) -> None:
-    """Return when these services have lost their constraints; raises HostError."""
+    """Wait until the holds of these services are removed; raises HostError."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=3 * UNBLOCK_TIMEOUT_S):
         services = host.engine.swarm_services()
         held = [each.name for each in services if each.name in names and holds.is_held(each)]
@@ -182,8 +183,8 @@ def until_up(
 ) -> None:
     """Wait for the services of finished restores, and for `others`; raises RefusedError."""
     restores = [each for each in restores if not each.error]
-    # A task that was stopped for the exchange is still listed for a moment, and a new node may
-    # lack its labels. No new task is up before this time anyway.
+    # A task that was stopped for the exchange is still listed for a moment, and a new node may not
+    # have its labels yet. No new task can count as up before this delay anyway.
     host.clock.wait(STABLE_S if restores else 0.0)
     swarm = SwarmLookup.read(host)
     _check_placement(restores, swarm)
@@ -222,7 +223,7 @@ def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> N
 def _report_progress(
     restores: Sequence[VolumeRestore], waited_s: float, said_at: dict[str, float], say: Say
 ) -> None:
-    """Say what is waited for, when that changes and again after an interval."""
+    """Print each restore's current phase when it changes, and again at intervals."""
     for each in restores:
         work = _ACTIVITIES.get(each.state, each.state)
         node = each.source if each.state in ("copying", "saving", "returning") else each.node

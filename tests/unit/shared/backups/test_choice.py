@@ -1,4 +1,4 @@
-"""Which backup is restored. The seeded histories (test_histories.py) have the doubts of volumes."""
+"""Which backup is restored. test_histories.py covers the ambiguous choices of volumes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_which_snapshot_is_restored(others: list[Snapshot], at: str, chosen: str
     backups = storage.volume_backups("w-1", [*others, snapshot("10T10", "consistent")])
     chooser = Chooser(StoredBackups(volumes=backups), Selection.parse(at, ()), NOW, ["w-1"], {})
     found = chooser.choose(VolumeRestore("", NOW, (WantedVolume("db", {}),), ()))
-    assert ([each.snapshot_id for each in found.backups], found.doubts) == ([chosen], [])
+    assert ([each.snapshot_id for each in found.backups], found.ambiguities) == ([chosen], [])
 
 
 def test_a_backup_of_a_volume_from_the_future_comes_with_a_doubt() -> None:
@@ -47,7 +47,7 @@ def test_a_backup_of_a_volume_from_the_future_comes_with_a_doubt() -> None:
         StoredBackups(volumes=[past, future]), Selection(), past.taken_at, ["w-1"], {}
     )
     found = chooser.choose(VolumeRestore("", NOW, (WantedVolume("db", {}),), ()))
-    assert [doubt.instead for doubt in found.doubts] == [past]
+    assert [ambiguity.instead for ambiguity in found.ambiguities] == [past]
 
 
 def backup(name: str, age_s: float, lineage: str = "first") -> ClusterBackup:
@@ -117,8 +117,8 @@ def test_a_newer_backup_that_is_skipped_comes_with_its_command() -> None:
     assert choose_db(snapshots, option.selection)[1].backups[0].snapshot_id == "10T11"
 
 
-@pytest.mark.parametrize(("last", "has_doubt"), [("20T10", True), ("31T23", False)])
-def test_a_volume_that_has_shrunk_is_in_doubt_for_a_month(last: str, has_doubt: bool) -> None:
+@pytest.mark.parametrize(("last", "is_ambiguous"), [("20T10", True), ("31T23", False)])
+def test_a_volume_that_has_shrunk_is_in_doubt_for_a_month(last: str, is_ambiguous: bool) -> None:
     sizes = {"01T01": 100, "01T02": 10, last: 10}
     snapshots = [snapshot(at, "consistent", f"size={size}") for at, size in sizes.items()]
-    assert bool(choose_db(snapshots)[1].doubts) == has_doubt
+    assert bool(choose_db(snapshots)[1].ambiguities) == is_ambiguous
