@@ -368,7 +368,7 @@ def _seconds_without_progress(status: AgentStatus, now: float) -> float:
 
 
 CHECKS = (
-    post_startup_check("ag.program", "agent", "the program is in place", _check_program),
+    post_startup_check("ag.program", "agent", "nodeagent's binary is installed", _check_program),
     Check(
         "ag.files",
         "agent",

@@ -172,8 +172,8 @@ def _check_spec(facts: Facts) -> Iterator[Finding]:
 
 # These come first, because their findings show how far the other checks can be trusted.
 RUN_CHECKS = (
-    Check("run.root", "run", "diagnose is run by root, and sees all it needs", _check_root),
-    Check("run.spec", "run", "the spec is there and valid", _check_spec),
+    Check("run.root", "run", "diagnose runs as root", _check_root),
+    Check("run.spec", "run", "the spec exists and is valid", _check_spec),
 )
 
 CHECKS: tuple[Check, ...] = (

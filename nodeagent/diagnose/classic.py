@@ -213,7 +213,7 @@ def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
     yield from unwritten
     if not unwritten and not classic["is_token_in_use"]:
         yield failure(
-            cause="the Engine still shows Consul another token than "
+            cause="the Engine still uses another token for Consul than "
             f"{paths.ENGINE_ENVIRONMENT} holds",
             evidence=(f"/proc/PID/environ of dockerd: {CONSUL_TOKEN_VARIABLE} differs",),
             fix=RESTART_ENGINE,

@@ -150,7 +150,7 @@ def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
     """
     host = without_sd_notify(local_host.local_host())
     if not host.files.exists(paths.IDENTITY):
-        raise HostError("record", "a snapshot", "this machine is no node yet")
+        raise HostError("record", "a snapshot", "this machine is not a node yet")
     lock = paths.SNAPSHOTS_LOCK
     locked = HostError("record", "a snapshot", f"another nodeagent holds {lock}")
     with polling.file_lock(host, lock, timeout_s=LOCK_TIMEOUT_S, on_timeout=locked):
@@ -246,7 +246,7 @@ def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) ->
         host.systemd.execute("cp", "-aT", "--backup=numbered", str(path), copy)
     if before is None:
         host.files.remove(path)
-        return f"{path} is gone again; a copy is {copy}"
+        return f"{path} was removed again; a copy is in {copy}"
     mode, owner, content = before.value.split(" ", 2)
     if content.startswith("-> "):
         host.files.link(path, Path(content.removeprefix("-> ")))
@@ -255,4 +255,4 @@ def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) ->
             host.files.remove(path)  # or the link's target would be overwritten
         host.files.write(path, before.detail.strip(EMPTY_TEXT), int(mode, 8))
         host.systemd.execute("chown", owner, str(path))
-    return f"{path} is as it was" + (f"; what stood there is {copy}" if copy else "")
+    return f"{path} is as it was" + (f"; the replaced file is in {copy}" if copy else "")

@@ -589,7 +589,9 @@ CHECKS = (
         "consul.config", "consul", "Consul's configuration is the agent's, and valid", _check_config
     ),
     Check("consul.disk", "consul", "Consul can read and write its data", _check_data_directory),
-    Check("consul.bind", "consul", "Consul has its ports", _check_ports, ("host.net.address",)),
+    Check(
+        "consul.bind", "consul", "Consul can bind its ports", _check_ports, ("host.net.address",)
+    ),
     Check(
         "consul.tls", "consul", "Consul's certificate is valid, and its peers accept it", _check_tls
     ),

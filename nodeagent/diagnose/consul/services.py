@@ -226,7 +226,7 @@ CHECKS = (
     post_startup_check(
         "consul.containers",
         "consul",
-        "Consul has the containers that run here",
+        "this node's containers are registered in Consul",
         _check_registrations,
         REQUIRES_LEADER,
     ),

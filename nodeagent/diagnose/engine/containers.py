@@ -123,7 +123,7 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
         if age_s > CONTAINER_START_S:
             evidence = f"docker-proxy has held {port} for {age_s} s, and `docker ps` lacks it"
             yield warning(
-                cause=f"the Engine keeps port {port} for a container that is gone",
+                cause=f"the Engine keeps port {port} for a removed container",
                 evidence=(evidence, f"the Engine still has its endpoint in {database}"),
                 look=("ps -o args= -C docker-proxy",),
             )
@@ -215,7 +215,7 @@ CHECKS = (
     Check(
         "eng.ports",
         "engine",
-        "ports of containers that are gone are free",
+        "the ports of removed containers are free",
         _check_leaked_ports,
         REQUIRES_SOCKET,
     ),

@@ -279,7 +279,7 @@ def socket_is_directory_finding(facts: Facts) -> Finding:
         mounts = f"--filter volume={socket} --filter volume=/var{socket}"
         fix = (*fix, restarts(f"docker ps -q {mounts} | xargs -r docker restart"))
     return failure(
-        cause=f"{socket} is a directory, and no socket: nobody reaches the Engine",
+        cause=f"{socket} is a directory, not a socket: nobody reaches the Engine",
         evidence=(
             f"stat {socket}: directory",
             "Docker made it for a container that mounts the socket, while there was none",
@@ -384,11 +384,14 @@ def _check_storage_driver(facts: Facts) -> Iterator[Finding]:
 CHECKS = (
     Check("eng.build", "engine", "this build supports what daemon.json asks for", _check_build),
     Check(
-        "eng.version", "engine", "the Engine's version suits the Swarm of the spec", _check_version
+        "eng.version",
+        "engine",
+        "the Engine's version supports the spec's Swarm mode",
+        _check_version,
     ),
     Check("eng.dataroot", "engine", "the Engine finds its data", _check_data_root),
     post_startup_check(
-        "eng.containerd", "engine", "containerd runs, and its socket is there", _check_containerd
+        "eng.containerd", "engine", "containerd runs, and its socket exists", _check_containerd
     ),
 )
 
@@ -398,7 +401,11 @@ SOCKET_CHECKS = (
         "eng.socket", "engine", "the Engine answers at its socket", _check_socket, ("unit.docker",)
     ),
     Check(
-        "eng.api", "engine", "the Engine speaks an API that we know", _check_api, REQUIRES_SOCKET
+        "eng.api",
+        "engine",
+        "nodeagent supports the Engine's API version",
+        _check_api,
+        REQUIRES_SOCKET,
     ),
 )
 

@@ -104,7 +104,7 @@ def _check_syntax(facts: Facts, file: OptionsFile) -> Iterator[Finding]:
         key = repeated_keys[0]
         yield warning(
             cause=f"{DAEMON_JSON} gives {key} twice: the Engine takes the last, "
-            "and the agent neither",
+            "and the agent refuses the file",
             fix=(safe(f"sudoedit {DAEMON_JSON}"),),
             explains=("ag.status",),
         )
@@ -226,7 +226,7 @@ def _foreseen_problems(facts: Facts) -> Iterator[tuple[str, str]]:
             return
     for name, value in (options.get("log-opts") or {}).items():
         if not isinstance(value, str):
-            yield TYPE, f"log-opts {name} is {short_json(value)}, and has to be a text in quotes"
+            yield TYPE, f"log-opts {name} is {short_json(value)}, and has to be a quoted string"
             return
     given = {key: value for key, value in options.items() if value is not None}
     given["log-driver"] = flag_value(facts, "log-driver") or given.get("log-driver") or "json-file"
@@ -447,41 +447,41 @@ CHECKS = (
     Check(
         "eng.cfg.type",
         "engine",
-        "every option in daemon.json is of its type",
+        "every option in daemon.json has the right type",
         partial(_check_options, TYPE),
     ),
     Check(
         "eng.cfg.unknown",
         "engine",
-        "every option in daemon.json is one of this Engine's",
+        "this Engine knows every option in daemon.json",
         partial(_check_options, UNKNOWN),
     ),
     Check(
         "eng.cfg.flags",
         "engine",
-        "no option is in daemon.json and in the unit's flags",
+        "no option is both in daemon.json and a flag",
         _check_flags,
     ),
     Check(
         "eng.cfg.logopts",
         "engine",
-        "the log driver is there and knows its options",
+        "the log driver exists and accepts its options",
         partial(_check_options, LOG_OPTIONS),
     ),
     Check(
         "eng.cfg.value",
         "engine",
-        "every value in daemon.json can work",
+        "every value in daemon.json is valid",
         partial(_check_options, VALUE),
     ),
     Check(
         "eng.cfg.swarm",
         "engine",
-        "no option excludes the native Swarm this node is in",
+        "no option conflicts with a native Swarm",
         _check_swarm_conflicts,
     ),
     Check(
-        "eng.cfg.agent", "engine", "what the agent applied is in daemon.json", _check_agent_options
+        "eng.cfg.agent", "engine", "daemon.json still has the agent's options", _check_agent_options
     ),
-    Check("eng.cfg.drift", "engine", "the Engine runs with what daemon.json says", _check_drift),
+    Check("eng.cfg.drift", "engine", "the running Engine has read daemon.json", _check_drift),
 )

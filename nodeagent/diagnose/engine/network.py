@@ -318,14 +318,14 @@ CHECKS = (
     post_startup_check(
         "eng.iptables",
         "engine",
-        "the Engine's chains in iptables are there",
+        "the Engine's iptables chains exist",
         _check_iptables,
         REQUIRES_SOCKET,
     ),
     post_startup_check(
         "eng.bridge",
         "engine",
-        "the bridges of the Engine's networks are there",
+        "the bridges of the Engine's networks exist",
         _check_bridges,
         REQUIRES_SOCKET,
     ),

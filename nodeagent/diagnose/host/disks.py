@@ -273,7 +273,7 @@ def _with_space_users(finding: Finding, facts: Facts, space: FileSystem) -> Find
             f"has {format_size(log['size_bytes'])}",
             evidence=(
                 *finding.evidence,
-                "the fix empties that log; it grows again until the container is created anew, "
+                "the fix empties that log; it grows again until the container is recreated, "
                 "with a limit such as --log-opt max-size=10m",
             ),
             fix=(loses_data(f"truncate --no-create --size 0 {shlex.quote(log['path'])}"),),
@@ -366,5 +366,5 @@ CHECKS = (
     Check("host.disk.readonly", "host", "disks can be written to", _check_read_only),
     Check("host.disk.mounted", "host", "the disk with images is mounted", _check_image_disk),
     Check("host.disk.space", "host", "disks have space left", _check_space),
-    Check("host.disk.inodes", "host", "disks can hold more files", _check_inodes),
+    Check("host.disk.inodes", "host", "disks have free inodes", _check_inodes),
 )

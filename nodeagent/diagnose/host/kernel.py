@@ -213,5 +213,7 @@ CHECKS = (
         "host.kernel.modules", "host", "the kernel's modules can be loaded", _check_kernel_modules
     ),
     Check("host.cgroup", "host", "the kernel accounts for memory", _check_cgroups),
-    post_startup_check("host.sysctl", "host", "the kernel forwards for containers", _check_sysctls),
+    post_startup_check(
+        "host.sysctl", "host", "the kernel forwards containers' packets", _check_sysctls
+    ),
 )

@@ -93,5 +93,5 @@ def _check_packages(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    Check("host.packages", "host", "the packages of a node's programs are whole", _check_packages),
+    Check("host.packages", "host", "the node's packages are completely installed", _check_packages),
 )

@@ -381,7 +381,9 @@ def _advise(usage: Usage) -> Advice:
     if usage.kind == "ports":
         return _for_ports(usage)
     if value <= usage.limit:
-        return Advice(notes=("this limit cannot be raised: restart what holds most, which leaks",))
+        return Advice(
+            notes=("this limit cannot be raised: restart the biggest holder, which is leaking",)
+        )
     if "." in limit.setting:
         return Advice(_sysctl_commands(usage.kind, limit.setting, value))
     if usage.service:
@@ -493,7 +495,7 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     option = f"nr_inodes={value}" if is_inodes else f"size={value}"
     if is_on_host:
         remount = f'mount -o remount,{option} "$(findmnt -fno TARGET -T {quote(path)})"'
-        note = f"that lasts until the next boot: for longer, give it {option} in /etc/fstab"
+        note = f"that lasts until the next boot: to keep it, set {option} in /etc/fstab"
         return Advice((safe(remount),), (note,), look)
     if usage.service and not is_inodes:
         mount = f"type=tmpfs,target={path},tmpfs-size={value}"

@@ -188,6 +188,6 @@ def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
 
 CHECKS = (
     Check(
-        "host.net.ports", "host", "no other program has a port that the node needs", _check_ports
+        "host.net.ports", "host", "no other program holds a port that the node needs", _check_ports
     ),
 )

@@ -266,7 +266,7 @@ def _overlap_finding(cause: str, name: str) -> Finding:
 
 
 CHECKS = (
-    Check("host.net.mtu", "host", "overlay networks fit into the network's packets", check_mtu),
+    Check("host.net.mtu", "host", "overlay networks fit into the interface's MTU", check_mtu),
     post_startup_check(
         "host.net.route", "host", "routes lead to the other machines", _check_routes
     ),

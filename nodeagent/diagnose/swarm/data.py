@@ -126,7 +126,7 @@ def _check_data_risks(facts: Facts) -> Iterator[Finding]:
             fix = (replace(update, risk="safe"),)  # that setting is not part of the tasks' spec
             evidence[0] = "take `order: start-first` out of its stack file, too"
         elif risk.kind == "ambiguous-name":
-            evidence = ["either can answer: write the full name of the one that is meant"]
+            evidence = ["either can answer: use the full name of the service that you mean"]
         yield warning(
             cause=risk.message,
             evidence=tuple(evidence),
@@ -219,7 +219,7 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     if is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_message.message(summary, now)}"
     elif BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
-        cause = "the last backup lacks your files, for backups.before has failed"
+        cause = "the last backup lacks your files, because backups.before has failed"
     else:
         return
     yield warning(cause=cause, fix=(safe("nodeagent backup --now"),), is_persistent=True)
@@ -252,7 +252,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
     if damage := report.maintenance.damage:
         yield warning(
             cause="the repository for this node's volumes is damaged, and new backups may be too",
-            evidence=(damage, f"this begins another repository: {NEW_REPOSITORY}"),
+            evidence=(damage, f"to start a new repository: {NEW_REPOSITORY}"),
             is_persistent=True,
         )
     if report.error:

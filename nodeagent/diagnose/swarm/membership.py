@@ -379,7 +379,7 @@ CHECKS = (
     Check(
         "swarm.address",
         "swarm",
-        "the Swarm knows its address",
+        "the Swarm has this node's current address",
         _check_address,
         ("host.net.address",),
     ),

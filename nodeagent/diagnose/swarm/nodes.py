@@ -97,7 +97,7 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
             yield (warning if held_for else note)(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
                 evidence=("docker node ls",),
-                fix=(safe(command, comment="if it is to work"),),
+                fix=(safe(command, comment="if it should run tasks"),),
                 nodes=(short_hostname(node["name"]),),
             )
     down = [node for node in nodes if swarm_nodes.is_missing(node["state"])]
@@ -125,7 +125,7 @@ def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:
     for node in nodes:
         if members and node["name"].lower() not in members:
             command = shlex.join(["nodeagent", "remove", cluster, node["name"], "--destroyed"])
-            yield loses_data(command, place=LAPTOP, comment="if it is gone for good")
+            yield loses_data(command, place=LAPTOP, comment="if it is permanently lost")
 
 
 # -- WireGuard sessions

@@ -108,7 +108,7 @@ def _dependency_evidence(
     setting = _setting_about(unit, other, kind, *more_names)
     if setting:
         return as_evidence(setting)
-    return f"systemctl show {unit.name}: {kind}={other.name}, which no line of its files says"
+    return f"systemctl show {unit.name}: {kind}={other.name}, which is not set in any of its files"
 
 
 def _requirement_reason(facts: Facts, unit: InspectedUnit, path: Sequence[str]) -> Finding | None:

@@ -443,7 +443,7 @@ REMEDIES: tuple[tuple[str, Fix], ...] = (
         r"tocommit\(\d+\) is out of range",
         safe(
             "mv -nT {engine}/swarm {engine}/swarm.{now}",
-            comment="older than the other managers know it; the node joins them again",
+            comment="it is behind the other managers; the node joins them again",
         ),
     ),
     # If a container mounts a socket that does not exist, Docker creates a directory at its path.

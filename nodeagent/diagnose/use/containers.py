@@ -228,8 +228,8 @@ def _port_conflict_evidence(container: ContainerFacts) -> tuple[str, ...]:
     if taken[1] != "53":
         return (f"ss -lntup sport = :{taken[1]} says who has it",)
     return (
-        f"this node answers for names at {ADDRESS}:53, so no container can have port 53 of all "
-        "addresses; make it anew with the machine's own: -p ADDRESS:53:53/udp -p ADDRESS:53:53/tcp",
+        f"this node serves DNS at {ADDRESS}:53, so no container can have port 53 of all "
+        "addresses; recreate it on one address: -p ADDRESS:53:53/udp -p ADDRESS:53:53/tcp",
     )
 
 

@@ -171,8 +171,4 @@ def _check_disks(facts: Facts) -> Iterator[Finding]:
         )
 
 
-CHECKS = (
-    post_startup_check(
-        "use.disks", "use", "disks are mounted, and take what is written", _check_disks
-    ),
-)
+CHECKS = (post_startup_check("use.disks", "use", "disks are mounted and writable", _check_disks),)

@@ -56,13 +56,13 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
     default_driver_error = facts.if_collected(DEFAULT_LOG_ERROR, "")
     if default_driver_error:
         yield failure(
-            cause=f"no new container starts, for nobody takes its log: {default_driver_error}",
+            cause=f"no new container starts, because nobody takes its log: {default_driver_error}",
             evidence=(f"{paths.DAEMON_JSON}: log-driver",),
             explains=("use.start", "use.containers", "use.tasks", "eng.cfg.agent", "eng.cfg.drift"),
         )
     for name, error in failed_probes(facts, LOG_LISTENERS).items():
         yield warning(
-            cause=f"nobody answers as {name}: it would not start again",
+            cause=f"no answer from {name}: it would not start again",
             evidence=(
                 error,
                 "once the driver's buffer is full, the program blocks on its output",
@@ -72,6 +72,4 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
         )
 
 
-CHECKS = (
-    post_startup_check("use.logs", "use", "somebody takes the logs of containers", _check_logs),
-)
+CHECKS = (post_startup_check("use.logs", "use", "the servers of log drivers answer", _check_logs),)

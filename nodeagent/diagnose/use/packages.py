@@ -150,10 +150,10 @@ def _hook_error(probes: Probes, path: str, hook: str) -> str:
         has_timed_out = isinstance(error, CommandTimeout)  # it may wait for the network
         if not has_timed_out and not _SANDBOX_ERROR.search(error.cause):
             error_text = " ".join(error.cause.split())[-200:]
-            return f"a hook in {path} fails, when tried without rights and network: {error_text}"
+            return f"a hook in {path} fails when run without privileges or network: {error_text}"
     return ""
 
 
 CHECKS = (
-    post_startup_check("use.packages", "use", "the sources of packages answer", _check_packages),
+    post_startup_check("use.packages", "use", "apt's package sources answer", _check_packages),
 )

@@ -97,7 +97,7 @@ CHECKS = (
     post_startup_check(
         "use.ports",
         "use",
-        "published ports answer that did so before",
+        "published ports still answer",
         _check_ports,
         REQUIRES_ENGINE,
     ),

@@ -239,6 +239,6 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
 
 CHECKS = (
     post_startup_check(
-        "use.start", "use", "a container starts and ends", _check_start, REQUIRES_ENGINE
+        "use.start", "use", "a test container starts and exits", _check_start, REQUIRES_ENGINE
     ),
 )
