@@ -66,13 +66,13 @@ def try_storage(
 
     If no credentials are given, the server uses the cluster's.
     """
-    cluster.say(f"{server.name}: trying the storage")
+    cluster.say(f"{server.name}: testing the storage")
     content = json_records.dump(credentials).encode() if credentials.files else b""
     result = cluster.shell.call(
         server.ssh, TRY_SCRIPT, stdin=f"{address}\n".encode() + content, timeout_s=READY_TIMEOUT_S
     )
     if result.exit_code == Exit.USAGE:
-        cluster.say(f"{server.name}: has an earlier release, and cannot try it")
+        cluster.say(f"{server.name}: has an earlier release, and cannot test it")
     elif result.exit_code != 0:
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"

@@ -182,8 +182,8 @@ class ClusterRestore:
                 rehearsal = shlex.join([*self.command, *self.selection.words, "--rehearse"])
                 raise RefusedError(
                     f"{server.name} still runs at {server.ssh}, and two clusters would fight over "
-                    "the workers and the storage. Go on from that server, which has newer data "
-                    "than any backup (docs/restore.md), or power it off for good.\n"
+                    "the workers and the storage. Continue from that server, which has newer data "
+                    "than any backup (docs/restore.md), or power it off permanently.\n"
                     f"To restore beside it, as a rehearsal:\n  {rehearsal}"
                 )
 
@@ -223,7 +223,7 @@ class ClusterRestore:
     def _keys(self) -> cluster_secrets.ServerSecrets:
         file = self.directory.secrets_file
         if not self.directory.files.exists(file):
-            raise UsageError(f"nothing but {file} opens the backups: put your copy of it there")
+            raise UsageError(f"only {file} can decrypt the backups: put your copy of it there")
         keys = cluster_secrets.load(file, "server", self.directory.files, self.bootstrap.pki)
         assert isinstance(keys, cluster_secrets.ServerSecrets)
         return keys

@@ -330,7 +330,7 @@ def _without_node(
     message += " lost" + (
         f", and runs on another copy on {targets[0]}" if wrong and targets else ""
     )
-    empty = f"to go on without that data: {holds.command(directory, service.name, '--empty')}"
+    empty = f"to continue without that data: {holds.command(directory, service.name, '--empty')}"
     if not restore:
         return DataProblem("lost", service.name, volumes, message, (), ("it has no backup", empty))
     fix = (restarts(restore, place=LAPTOP),)

@@ -307,7 +307,7 @@ class Situation:
         for machine, reason in self.silent.items():
             yield one_line(f"{machine.name}: does not answer: {reason}")
         for name in sorted(self.lost.keys() - set(map(_name, self.silent))):
-            yield f"{name}: is a server that the list lacks"
+            yield f"{name}: is a server, but is not in the list of machines"
 
     def _describe_server(self, server: Target) -> Iterator[str]:
         consul, swarm = self.surveys[server].consul, self.surveys[server].swarm
@@ -340,7 +340,7 @@ class Situation:
         if self.moved:
             yield f"The new addresses are written to the nodes and to {self.directory.path}."
         if self.lost:
-            yield f"These servers are removed for good: {', '.join(self.lost)}."
+            yield f"These servers are removed permanently: {', '.join(self.lost)}."
         yield f"What is replaced on a node is kept there, in {paths.RECOVERY_COPIES}."
 
     def _describe_consul(self) -> Iterator[str]:

@@ -112,7 +112,9 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
         options = [word for name in lost for word in ("--gone", name)]
         command = cluster.directory.command("recover", *options, "--yes")
         if lost:
-            cluster.say(f"Nothing was changed. Once those servers are off for good, run: {command}")
+            cluster.say(
+                f"Nothing was changed. Once those servers are permanently off, run: {command}"
+            )
         else:
             cluster.say(PLAN_ENDING if is_asked else f"Nothing was changed. To do it: {command}")
         return Exit.OK if request.is_plan else Exit.BLOCKED
@@ -208,7 +210,7 @@ class Recovery:
             elif isinstance(answer, HostError):
                 raise answer
             elif not answer.is_node:
-                silent[machine] = "the machine at its login is no node"
+                silent[machine] = "the machine at its login is not a node"
             else:
                 refuse_paused(pusher.cluster, machine, answer)
                 states[machine] = answer
@@ -230,7 +232,7 @@ class Recovery:
         for name in (machine.name for machine in situation.silent if machine.name in listed):
             remove = cluster.directory.command("remove", name, "--destroyed")
             lines.append(
-                f"When {name} is back, run: {recover}\nIf it is gone for good, run: {remove}"
+                f"When {name} is back, run: {recover}\nIf it is permanently lost, run: {remove}"
             )
         for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
             broken = self._broken_unlisted_nodes(situation)
@@ -242,7 +244,7 @@ class Recovery:
             *lines,
             f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
             f"Add a line for each to that file, and run: {recover}",
-            f"For one that is gone for good, run: {remove}",
+            f"For a node that is permanently lost, run: {remove}",
         ]
 
     def describe_lost_volumes(self, situation: Situation) -> list[str]:
@@ -343,7 +345,7 @@ class Recovery:
             if situation.has_leaders or (is_in_vain and not is_starting):
                 break
             if waited_s < POLL_S:
-                self.cluster.say("Waiting for the servers to elect a leader by themselves.")
+                self.cluster.say("Waiting for the servers to elect a leader on their own.")
         return situation
 
     def _survey_consul(self, before: Situation) -> Situation:
@@ -358,7 +360,7 @@ class Recovery:
         if not present.consul_leader:
             present.check()
             if unnamed := sorted(present.lost.keys() - before.lost.keys()):
-                raise RefusedError(f"Consul also misses {', '.join(unnamed)}: run this again")
+                raise RefusedError(f"Consul has also lost {', '.join(unnamed)}: run this again")
         return present
 
     def _wait(
@@ -452,7 +454,7 @@ class Recovery:
                 self.cluster.say(Progress.of(name, last_lines[name]))
             elif event != 0:
                 cause = event.cause if isinstance(event, HostError) else last_lines[name]
-                errors.append(HostError("go on with", name, cause, "run this again"))
+                errors.append(HostError("continue on", name, cause, "run this again"))
         if errors:
             raise errors[0]
 

@@ -92,7 +92,7 @@ def read(path: Path, key: bytes, into: Path | None = None) -> tuple[dict[str, by
                         _extract_file(source, into, name)
             decryptor.read()  # authenticates the rest, up to the final chunk
         except (CryptoError, EOFError, tarfile.TarError) as error:
-            raise RefusedError(f"{path} is damaged or cut off: take another copy of it") from error
+            raise RefusedError(f"{path} is damaged or truncated: use another copy of it") from error
     return parts, user_file_names
 
 
@@ -100,7 +100,7 @@ def _check_header(path: Path, header: bytes, key: bytes) -> None:
     """Raise RefusedError unless the header is that of a backup which we can read with this key."""
     match = re.fullmatch(rb"nodeagent backup (\d{1,9}) ([a-z0-9-]+) (\S+).*\n", header)
     if match is None:
-        raise RefusedError(f"{path} is no backup of nodeagent's, or damaged: take another file")
+        raise RefusedError(f"{path} is not a nodeagent backup, or is damaged: use another file")
     if int(match[1]) > FORMAT:
         raise RefusedError(
             f"{path} has format {int(match[1])}, and this nodeagent reads up to {FORMAT}: use the "
@@ -108,7 +108,7 @@ def _check_header(path: Path, header: bytes, key: bytes) -> None:
         )
     if match[3].decode("latin-1") != _key_id(key):
         raise RefusedError(
-            f"{path} is sealed with another key: it needs the secrets.json of cluster "
+            f"{path} is encrypted with another key: it needs the secrets.json of cluster "
             f"{match[2].decode()} that made it"
         )
 

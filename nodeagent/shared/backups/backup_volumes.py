@@ -203,14 +203,14 @@ def missing_in_swarm(host: Host, backed_up: Sequence[str] = ()) -> tuple[Missing
 
 
 def describe_missing(volumes: Sequence[MissingVolume] | None) -> str:
-    """Return the message that these volumes are in no backup; "" if there are none.
+    """Return the message that these volumes are not backed up; "" if there are none.
 
     None means that the volumes are unknown.
     """
     if volumes is None:
-        return "volumes are in no backup"
+        return "volumes are not backed up"
     if not volumes:
         return ""
     names = [f"{each.source} of {each.service}" for each in volumes[:MAX_NAMES]]
     more = f" and {len(volumes) - MAX_NAMES} more" if len(volumes) > MAX_NAMES else ""
-    return f"volumes are in no backup: {', '.join(names)}{more}"
+    return f"volumes are not backed up: {', '.join(names)}{more}"

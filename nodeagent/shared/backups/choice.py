@@ -428,7 +428,7 @@ class Chooser:
             if (self.selection.is_exact and has_ended) or (chosen.is_restored and is_older):
                 continue
             if is_same_repository or last.node == chosen.node:
-                reason = f"{chosen.volume} on {chosen.node} was made anew"
+                reason = f"{chosen.volume} on {chosen.node} was recreated"
             else:
                 reason = f"both {last.node} and {chosen.node} have had a volume {chosen.volume}"
             yield Ambiguity(reason, since, last)
@@ -583,4 +583,4 @@ def check_sources(stored: StoredBackups, selection: Selection) -> None:
     for source in selection.sources:
         if source.partition(":")[0].lower() not in known:
             names = ", ".join(sorted(filter(None, known))) or "none"
-            raise UsageError(f"--from {source} has no such backup; these have one: {names}")
+            raise UsageError(f"--from {source} matches no backup; these have backups: {names}")

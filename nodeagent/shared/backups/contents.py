@@ -129,7 +129,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
             files=files,
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise RefusedError(f"{path} lacks a part of a backup: take another one") from error
+        raise RefusedError(f"{path} is an incomplete backup: use another one") from error
 
 
 def _completed(

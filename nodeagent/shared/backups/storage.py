@@ -281,7 +281,7 @@ def parse_variables(text: str, file: str) -> dict[str, Secret]:
             continue
         assignment = _ASSIGNMENT.fullmatch(line)
         if assignment is None:
-            raise SpecError((Problem(file, number, "", "this is no line of the form NAME=VALUE"),))
+            raise SpecError((Problem(file, number, "", "this line is not of the form NAME=VALUE"),))
         name = assignment[1]
         if name.startswith(("RESTIC_PASSWORD", "RESTIC_REPOSITORY")):
             message = "nodeagent sets it, from secrets.json and backups.volumes.repository"

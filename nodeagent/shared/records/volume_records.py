@@ -212,7 +212,7 @@ class VolumeReport:
         if self.maintenance.damage:
             failures.append(
                 f"its repository is damaged, and new backups in it may be too: "
-                f"{self.maintenance.damage}; to begin another, run this on {node}: {NEW_REPOSITORY}"
+                f"{self.maintenance.damage}; to start another, run this on {node}: {NEW_REPOSITORY}"
             )
         return failures
 

@@ -71,7 +71,7 @@ def lines(stored: StoredBackups, command: str, *, is_short: bool) -> Iterator[st
             for each in of_volume
         ]
         last = of_volume[0]
-        remark = {"first": "", "anew": ", made anew", "restored": ", restored"}[origin]
+        remark = {"first": "", "anew": ", recreated", "restored": ", restored"}[origin]
         tables.append((one_line(f"volume/{last.volume} in {last.repository}{remark}"), rows))
     for title, rows in tables:
         yield f"{title}:"

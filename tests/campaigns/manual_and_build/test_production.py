@@ -297,7 +297,7 @@ def test_the_database_comes_back_from_its_backup(site: Site) -> None:
     site.laptop.must(printed(PAGE, "--now"))
     site.wait_instances("time() - nodeagent_backup_sent_timestamp_seconds < 600", len(PUBLIC))
     site.wait_instances("nodeagent_volume_backup_timestamp_seconds > 0", len(PUBLIC))
-    assert "in no backup" not in site.laptop.must("nodeagent backup prod")
+    assert "are not backed up" not in site.laptop.must("nodeagent backup prod")
     add_row(site, "written after the backup")
     site.laptop.must("nodeagent restore prod site_db")
     categories = site.wait_https("server1", "/v1/categories")

@@ -33,7 +33,7 @@ def test_failing_backup_commands_are_reported_and_cost_no_backup(site: Site) -> 
     server.sh(f"docker service create -d --no-resolve-image --endpoint-mode dnsrr {notes}")
     failed = server.run("nodeagent", "backup", "--now", check=False, timeout_s=60)
     assert failed.returncode == 6
-    volumes = "volumes are in no backup: kept of notes"
+    volumes = "volumes are not backed up: kept of notes"
     assert volumes in failed.stderr
     assert f"{volumes}; on new machines" in server.sh(f"nodeagent backup {failed.stdout.strip()}")
     assert opened(cluster.inside(server, failed.stdout.strip())).files == []

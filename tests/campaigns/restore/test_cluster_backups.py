@@ -61,7 +61,9 @@ def test_a_full_disk_is_not_filled_further_and_another_server_takes_it(site: Sit
         assert (failed.returncode, "256 MiB of its disk" in failed.stderr) == (6, True)
         assert full.sh(f"ls -A {paths.BACKUPS}") == names
         assert full.sh(f"ls -A {paths.BACKUP_WORK}") == ""
-        wait_said(site["worker-t1"], "nodeagent status --cluster", "server-t1 could take none")
+        wait_said(
+            site["worker-t1"], "nodeagent status --cluster", "server-t1 could not take a backup"
+        )
         newest = listed(full)["backups"][0]["name"]
         ask_for(site, every="1m")
 

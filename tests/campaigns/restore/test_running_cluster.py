@@ -53,7 +53,7 @@ def test_a_volume_that_was_made_anew_is_another_volume(owner: Owner) -> None:
         (each["name"], each["origin"], len(each["backups"])) for each in owner.stored()["volumes"]
     ]
     assert listed[:2] == [("site_database", "anew", 7), ("site_database", "first", 1)]
-    assert "made anew:" in owner.laptop.must(RESTORE)
+    assert "recreated:" in owner.laptop.must(RESTORE)
 
     task = volumes.container(worker, "site_db")
     released_form = owner.refused("nodeagent backup demo --restore-object volume/site_database")

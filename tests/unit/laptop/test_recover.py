@@ -302,9 +302,9 @@ def test_it_says_what_is_left_and_why_it_continues_from_there() -> None:
         "Docker restarts on server1, server2, with the containers there.",
         "These services have volumes on server2, and can start on another node without them "
         "unless a constraint pins them: db.",
-        "These servers are removed for good: server3, server4, server5.",
+        "These servers are removed permanently: server3, server4, server5.",
         "What is replaced on a node is kept there, in /var/lib/nodeagent/cold.",
-        "Nothing was changed. Once those servers are off for good, run: nodeagent recover demo "
+        "Nothing was changed. Once those servers are permanently off, run: nodeagent recover demo "
         "--gone server3 --gone server4 --gone server5 --yes",
     ]
 

@@ -364,7 +364,7 @@ def test_each_command_says_that_volumes_are_in_no_backup(
     for answer, end in ((of_older_release, "\n"), (of_this_release, ": shop_data of shop_db\n")):
         machines.answers["backup --json"] = answer
         assert main(["backup", "demo", *options.split()]) == Exit.OK
-        assert f"volumes are in no backup{end}" in "".join(capfd.readouterr())
+        assert f"volumes are not backed up{end}" in "".join(capfd.readouterr())
 
 
 @pytest.mark.parametrize(

@@ -363,7 +363,8 @@ class Restorer:
                 return block(
                     f"the backup's Swarm still has a manager, at {min(live_managers)}, and two "
                     "would fight over its workers",
-                    fix="go on from that server with `nodeagent recover`, or power it off for good",
+                    fix="continue from that server with `nodeagent recover`, or power it off "
+                    "permanently",
                 )
         key = KvKeys(spec.key_prefix).backup_claim
         own_claim = json_records.dump(BackupClaim(work, state.node, backup.manifest.id, state.now))
@@ -592,7 +593,7 @@ def _check_compatibility(spec: NodeSpec, host: Host, backup: contents.Backup) ->
     needed = backup.manifest.consul
     if version_numbers(agent.version)[:2] < version_numbers(needed)[:2]:
         raise RefusedError(
-            f"the backup is of Consul {needed}, which this {agent.version} cannot read: name that "
+            f"the backup is of Consul {needed}, which this {agent.version} cannot read: set that "
             f"version or a newer one under `consul` in {paths.SPEC}, on all servers"
         )
     kind = "classic" if backup.store is None else "native"

@@ -185,7 +185,7 @@ def _replacement_changes(
     if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
         yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
     if replacement is None or replacement.name != former.name:
-        reason = f"record that {former.name} is gone for good"
+        reason = f"record that {former.name} is permanently gone"
         yield SetRecord(keys.leaving(former.name), f"left {former.swarm_node_id or 'none'}", reason)
         return
     if former.is_server and not replacement.server:

@@ -234,7 +234,7 @@ def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
 
 def _describe_failure(name: str) -> str:
     """Describe what failed, but not why, because a command's output may be confidential."""
-    return f"{name} has failed" if name in COMMANDS else f"{name} could take none"
+    return f"{name} has failed" if name in COMMANDS else f"{name} could not take a backup"
 
 
 # -- Backup index

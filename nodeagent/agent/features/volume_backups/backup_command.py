@@ -124,7 +124,9 @@ def back_up_now(spec: NodeSpec, host: Host) -> list[str]:
         is_running = any(report.is_running for report in reports.values())
         if not is_running and (members <= begun or waited_s > START_TIMEOUT_S):
             break
-    lines = [f"{name}: it has not begun; see its status" for name in sorted(members - begun)]
+    lines = [
+        f"{name}: its backup has not started; see its status" for name in sorted(members - begun)
+    ]
     for name in sorted(begun):
         report = reports[name]
         lines += [f"{name}: {failure}" for failure in report.failures(name)]

@@ -90,7 +90,7 @@ class NodeRestore:
                 raise HostError("restore", name, "it is a device", _BY_HAND)
             path = blocking.place_of(existing.path)
         else:
-            raise HostError("restore", repr(name), "it is no name of a volume")
+            raise HostError("restore", repr(name), "it is not a valid volume name")
         if directories.is_mount_point(path):
             raise HostError("restore", path, "it is a mount point", _BY_HAND)
         return path
@@ -131,7 +131,7 @@ class NodeRestore:
             raise (HostError if is_full else DamagedBackup)("restore", name, error.cause) from error
         stored = [download / each for each in files.names(download)]
         if len(stored) != 1 or not directories.is_plain(stored[0]):
-            raise DamagedBackup("restore", name, "its snapshot is not that of one volume")
+            raise DamagedBackup("restore", name, "its snapshot does not contain exactly one volume")
         directories.flush(download)
         line = f"{name} is back, as it was on {format_time(backup.taken_at)}"
         if backup.consistency != "consistent":

@@ -96,7 +96,7 @@ def prepare(host: Host, restic: Restic) -> None:
         if host.files.exists(record):
             cause = f"it is gone from the storage: {error.cause}"
             node = host.network.hostname()
-            hint = f"if it is lost for good, begin a new one with this on {node}: sudo rm {record}"
+            hint = f"if it is permanently lost, start a new one on {node}: sudo rm {record}"
             raise HostError("open", "restic's repository", cause, hint) from error
         restic.create()
     if not host.files.exists(record):

@@ -322,7 +322,7 @@ def _block_if_quorum_possible(
         return block(
             f"Consul has no leader, and without {names} "
             f"{remaining} of {votes} servers would be a quorum",
-            fix="start those that can be started; name with --gone each that is gone for good",
+            fix="start those that can be started; pass each permanently lost one to --gone",
         )
     if state.unknown_servers:
         return _block_on_unknown_servers(state, "power those off, recover, and boot them again")
@@ -330,7 +330,7 @@ def _block_if_quorum_possible(
 
 
 def _block_on_living_server(name: str) -> Plan:
-    return block(f"{name} answers, so it is not gone", fix="name only servers that are")
+    return block(f"{name} answers, so it is not gone", fix="pass only lost servers to --gone")
 
 
 def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
@@ -395,7 +395,7 @@ def _final_plan(state: RecoveryState, request: RecoveryRequest) -> Plan:
     if request.gone:
         return wait("the Swarm's managers to elect a leader")
     gone = _find_silent_servers(state) or ("NAME",)
-    return block("the Swarm has no leader yet", fix=f"go on with {_recover_command(gone)}")
+    return block("the Swarm has no leader yet", fix=f"continue with {_recover_command(gone)}")
 
 
 def _has_no_manager_quorum(state: RecoveryState, request: RecoveryRequest) -> bool:

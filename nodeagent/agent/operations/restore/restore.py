@@ -106,7 +106,7 @@ class RestoreOperation:
         command = (*self.request.command, *self.request.selection.words)
         begun = [each for each in records.restores if each.is_running and each.command == command]
         if begun and not self.request.is_plan and all(each.node in records.nodes for each in begun):
-            self.say("This restore has begun already, and continues.")
+            self.say("This restore has already started, and is resumed.")
             self._create_services(subject, missing, {name for r in begun for name in r.services})
             self._finish(planner, begun, missing)
         else:
@@ -427,7 +427,7 @@ class RestoreOperation:
         unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
         volumes.update(unreachable)
         if not (own or missing or volumes or any(map(holds.is_held, subject.services))):
-            self.say(f"{self.request.name} waits for no volume.")
+            self.say(f"{self.request.name} is not waiting for any volume.")
             return
         self._say_plan(subject, missing, ())
         starting = ", ".join(sorted(names)) or "a service"

@@ -283,7 +283,7 @@ class VolumePlanner:
         if node not in live:
             names = [name for name in suitable if name in live] or sorted(live)
             command = [*replace(request, node="").command, *request.selection.words]
-            lines = [f"{node or source} is no live node that backs up volumes. Name another:"]
+            lines = [f"{node or source} is not a live node that backs up volumes. Choose another:"]
             lines += [
                 f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]
             ]

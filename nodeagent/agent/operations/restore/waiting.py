@@ -80,7 +80,7 @@ def until_finished(
         for restore in running:
             node = restore.source if restore.state == "returning" else restore.node
             if node not in records.nodes and (node == restore.source or not restore.is_move):
-                raise HostError("wait for", node, "it is down, and goes on when it is back")
+                raise HostError("wait for", node, "it is down, and continues when it is back")
     _say_results(restores, say)
     if len(restores) < len(ids):
         raise HostError("follow", "the restore", "Consul has lost its record", "run this again")
@@ -160,7 +160,7 @@ def _describe_unfinished(
         cause = "it does not report" if restore.node else f"no machine takes the place of {former}"
         yield f"{_describe(restore)}: {restore.error or cause}."
         if restore.state == "waiting" and not (restore.is_automatic and restore.node):
-            yield "To go on:"
+            yield "To continue:"
         else:
             yield "It is tried again each minute. To try it now, and to see the result:"
         yield f"  {holds.fix(restore, swarm.services, swarm.nodes, records.restores, directory)}"

@@ -64,7 +64,7 @@ def test_whole_pieces_cannot_be_cut_off(tmp_path: Path) -> None:
     head = whole.index(b"\n") + 1 + 24
     for pieces in (1, 2):
         path.write_bytes(whole[: head + pieces * (file_format.CHUNK_BYTES + 17)])
-        with pytest.raises(RefusedError, match="is damaged or cut off: take another copy"):
+        with pytest.raises(RefusedError, match="is damaged or truncated: use another copy"):
             file_format.read(path, KEY)
 
 
@@ -73,7 +73,7 @@ def test_whole_pieces_cannot_be_cut_off(tmp_path: Path) -> None:
     [
         (b"", b"", bytes(32), "another key: it needs the secrets.json of cluster demo"),
         (b"backup 1", b"backup 2", KEY, "has format 2, and this nodeagent reads up to 1: use the"),
-        (b"nodeagent", b"<html>", KEY, "is no backup of nodeagent's"),
+        (b"nodeagent", b"<html>", KEY, "is not a nodeagent backup"),
     ],
 )
 def test_a_file_that_is_no_backup_is_refused(

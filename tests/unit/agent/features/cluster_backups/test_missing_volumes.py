@@ -23,7 +23,7 @@ MOUNTS = [
     {"Type": "bind", "Source": "/var/run/docker.sock", "Target": "/docker.sock"},
 ]
 TEMPLATE = {"ContainerSpec": {"Image": "db:1", "Mounts": MOUNTS}}
-SENTENCE = "volumes are in no backup: shop_data of db"
+SENTENCE = "volumes are not backed up: shop_data of db"
 
 
 def with_database() -> dict[str, Machine]:
@@ -43,7 +43,7 @@ def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:
     assert json_records.to_json(on_server)["not_backed_up"] == [
         {"service": "db", "kind": "volume", "source": "shop_data"}
     ]
-    assert "volumes are in no backup" in backup_list.lines(on_worker, 0)
+    assert "volumes are not backed up" in backup_list.lines(on_worker, 0)
 
 
 def test_diagnose_names_missing_volumes_as_no_fault() -> None:
