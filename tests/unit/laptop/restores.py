@@ -29,11 +29,11 @@ from nodeagent.shared.backups import backup_names, contents, storage
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.shared.records.volume_records import VolumeBackup
 from nodeagent.spec import cluster_secrets
-from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database
 from tests.unit.fakes import PKI, FakeClock
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import CLUSTER_YAML, Laptop, keys_of
+from tests.unit.machine.backup.test_file_format import sample_backup
 
 SERVER, WORKER = "poplar", "willow"  # the new machines
 NEWEST_AT = FakeClock().now() - 600

@@ -32,9 +32,10 @@ from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.machine.docker.cli import DockerCli
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
-from tests.unit.laptop import restores, test_recover
+from tests.unit.laptop import restores
 from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import Laptop
+from tests.unit.laptop.recover import test_recover
 from tests.unit.laptop.sequences import use_simulated_adapters
 
 SERVERS = ("alder", "birch", "cedar")

@@ -11,7 +11,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.spec import spec
-from tests.unit.agent.features.cluster_backups.test_backup_file import SAMPLE_BACKUPS, sample_backup
+from tests.unit.machine.backup.test_file_format import SAMPLE_BACKUPS, sample_backup
 
 GOOD = "cluster: demo\nservers: 3\naddress: 10.10.0.0/16\njoin: [10.10.0.11]\n"
 

@@ -11,7 +11,7 @@ from nacl.secret import SecretBox
 
 from nodeagent.machine.swarm import protobuf, raft_wal
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
+from tests.unit.machine.backup.test_file_format import sample_backup
 
 CREATE, REMOVE = 1, 3
 SECRET = 7

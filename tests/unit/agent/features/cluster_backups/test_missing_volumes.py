@@ -14,9 +14,9 @@ from nodeagent.diagnose.swarm.data import CHECKS
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.reports import backup_list, diagnose_report
 from nodeagent.shared.reports.backup_list import BackupListing
-from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
 from tests.unit.clusters.shop import Shop
 from tests.unit.fakes import Machine
+from tests.unit.machine.backup.test_file_format import sample_backup
 
 MOUNTS = [
     {"Type": "volume", "Source": "shop_data", "Target": "/data"},

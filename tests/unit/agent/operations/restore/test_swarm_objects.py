@@ -10,7 +10,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.machine.backup.tools import BackupTools
-from tests.unit.agent.features.cluster_backups.test_backup_file import sample_backup
+from tests.unit.machine.backup.test_file_format import sample_backup
 
 
 def test_networks_in_the_deprecated_field_are_sent_in_the_tasks_template() -> None:

@@ -17,7 +17,7 @@ from nodeagent.shared.reports import backup_list
 from nodeagent.spec import cluster_secrets
 
 KEY = bytes(range(32))
-SAMPLE_BACKUPS = Path(__file__).parents[4] / "data/backups"
+SAMPLE_BACKUPS = Path(__file__).parents[3] / "data/backups"
 
 
 def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
