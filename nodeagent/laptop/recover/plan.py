@@ -17,7 +17,13 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import LogEnd, short_hostname
-from nodeagent.shared.records.recovery_records import EngineSurvey, RecoveryTask, Survey, SwarmEntry
+from nodeagent.shared.records.recovery_records import (
+    EngineSurvey,
+    RecoveryTask,
+    Survey,
+    SwarmEntry,
+    with_newest_log,
+)
 
 Tasks = dict[Target, RecoveryTask]  # they run at the same time
 
@@ -78,7 +84,7 @@ class Situation:
     @property
     def consul_source(self) -> Target | None:
         """The server with Consul's newest log; None if none has any."""
-        return _newest({each: self.surveys[each].consul.log_end for each in self.servers})
+        return with_newest_log({each: self.surveys[each].consul.log_end for each in self.servers})
 
     def consul_stages(self) -> list[Tasks]:
         """Return the tasks that give Consul a leader on all servers, in their order."""
@@ -138,7 +144,9 @@ class Situation:
     def swarm_source(self) -> Target | None:
         """The server that the Swarm continues from; None if none has its log."""
         members = [server for server in self.servers if server in self._node_ids]
-        return self.swarm_leader or _newest({each: self.swarm(each).log_end for each in members})
+        return self.swarm_leader or with_newest_log(
+            {each: self.swarm(each).log_end for each in members}
+        )
 
     @cached_property
     def _entries(self) -> dict[str, SwarmEntry]:
@@ -357,12 +365,6 @@ class Situation:
                 "No server has Consul's data, so it starts empty: keys that you have stored in it "
                 "are lost. The Swarm does not depend on them."
             )
-
-
-def _newest(log_ends: Mapping[Target, LogEnd | None]) -> Target | None:
-    """Return the first of the machines whose log ends at the highest term, and then index."""
-    positions = {machine: (end.term, end.index) for machine, end in log_ends.items() if end}
-    return max(positions, key=positions.__getitem__, default=None)
 
 
 def _describe_log(owner: str, log_end: LogEnd | None, *, has_leader: bool) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 from dataclasses import field
-from typing import Literal
+from typing import Literal, TypeVar
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, LogEnd, SwarmFiles
@@ -29,6 +29,26 @@ Action = Literal[
 ]
 # With at least this many servers, Consul corrects their Raft addresses once it has a leader.
 MIN_SELF_CORRECTING_SERVERS = 3
+
+
+# The rule of `with_newest_log`, for an operator who recovers on the servers: without a quorum, a
+# server knows only its own log.
+WHICH_SERVER_TO_RECOVER = (
+    "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
+    "highest index, then the one whose name comes first: compare what each says of itself here."
+)
+
+Server = TypeVar("Server")
+
+
+def with_newest_log(log_ends: Mapping[Server, LogEnd | None]) -> Server | None:
+    """Return the server to recover from; None if no server has a log.
+
+    That is the server whose log ends at the highest term, and then at the highest index. A tie goes
+    to the first, so pass the servers in the order of their names.
+    """
+    positions = {server: (end.term, end.index) for server, end in log_ends.items() if end}
+    return max(positions, key=positions.__getitem__, default=None)
 
 
 def laptop_command(cluster: str) -> str:

@@ -50,17 +50,13 @@ from nodeagent.machine import polling
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.recovery_records import laptop_command
+from nodeagent.shared.records.recovery_records import WHICH_SERVER_TO_RECOVER, laptop_command
 from nodeagent.spec.spec import NodeSpec
 
 Say = Callable[[str], None]  # shows a line to the operator
 # For the whole run. The Engine needs most of it: it takes up to 90 s to stop, and then has to
 # start.
 TIMEOUT_S = 600.0
-WHICH_SERVER_TO_RECOVER = (
-    "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
-    "highest index, then the one whose name comes first: compare what each says of itself here."
-)
 
 
 @frozen_dataclass

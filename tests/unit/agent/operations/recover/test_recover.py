@@ -17,7 +17,6 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.operations.recover.recover import (
     TIMEOUT_S,
-    WHICH_SERVER_TO_RECOVER,
     RecoveryRequest,
     recover,
     show_plan,
@@ -34,6 +33,7 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_records
+from nodeagent.shared.records.recovery_records import WHICH_SERVER_TO_RECOVER
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make_spec
