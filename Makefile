@@ -63,8 +63,9 @@ demo-down: venv  ## take the demo's machines down, whatever state they are in
 enter: venv  ## a root shell in a machine of the demo: make enter NODE=server1
 	@$(BIN)/python -m tests.lab enter $(NODE)
 
-pictures: venv  ## write docs/demo.svg and docs/timeline.svg, of the machines of make demo, which are up
+pictures: venv  ## write docs/timeline.svg from the running demo, and docs/status.svg from the README's cluster
 	$(BIN)/python -m tests.lab pictures
+	NODEAGENT_PICTURES=write $(BIN)/pytest -n 0 tests/campaigns/manual_and_build/test_readme_backups.py
 
 dist: venv  ## dist/: a release, with its programs, SHA256SUMS, install.sh and notes
 	$(BIN)/python tools/build_release.py

@@ -6,12 +6,10 @@ import argparse
 import os
 import sys
 
-from tests.lab.clusters import demo
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.rig.pages import DOCS
-from tools import terminal_svg
 
 
 def main() -> int:
@@ -24,7 +22,7 @@ def main() -> int:
     verbs.add_parser("list", help="the lab's machines")
     enter = verbs.add_parser("enter", help="a root shell in a machine")
     enter.add_argument("name")
-    verbs.add_parser("pictures", help="write docs/demo.svg and timeline.svg, of the demo")
+    verbs.add_parser("pictures", help="write docs/timeline.svg, of the demo")
     verbs.add_parser("build", help="install what is missing and build every image")
     args = parser.parse_args()
     lab = Lab()
@@ -59,8 +57,6 @@ def main() -> int:
 
 
 def _write_pictures(server: Machine) -> None:
-    lines = demo.typed(server, "nodeagent status --cluster", "nodeagent status")
-    (DOCS / "demo.svg").write_text(terminal_svg.render(f"root@{server.name}", lines), "utf-8")
     timeline = server.run("nodeagent", "timeline", "--cluster", "--svg", "-").stdout
     (DOCS / "timeline.svg").write_text(timeline, "utf-8")
 

@@ -126,7 +126,7 @@ def make_computer(lab: Lab, directory: Path) -> tuple[Laptop, str]:
 
 
 def _steps() -> Iterator[Command | File]:
-    for step in pages.steps(pages.DOCS / "deploy.md", without=_SECOND_SITE):
+    for step in pages.steps(pages.DOCS / "deploy.md", without=[_SECOND_SITE]):
         text = step.text
         for printed, own in _OWN_NAMES.items():
             text = text.replace(printed, own)

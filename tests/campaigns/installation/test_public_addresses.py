@@ -30,7 +30,7 @@ from tests.lab.standins import repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
-README = pages.steps(cluster.PROJECT / "README.md", without="## Try it and test it")
+README = pages.readme_steps()
 [BOOTSTRAP] = [
     step for step in README if isinstance(step, pages.Command) and " bootstrap " in step.text
 ]

@@ -30,10 +30,10 @@ Node = Machine | Droplet
 def steps() -> list[pages.Command | pages.File]:
     """The page's steps, with those of the README's section to which it sends its reader."""
     own = pages.steps(pages.DOCS / "digitalocean.md")
-    readme = pages.steps(cluster.PROJECT / "README.md")
+    readme = pages.readme_steps()
     application = [
         replace(step, text=step.text.replace("192.0.2.11", "$ip"))
-        for step in readme[position(readme, "# hello.yaml") : position(readme, "echo 'backups")]
+        for step in readme[position(readme, "# hello.yaml") : position(readme, "nodeagent push")]
     ]
     link = position(own, "docker context create") + 1
     return [*own[:link], *application, *own[link:]]

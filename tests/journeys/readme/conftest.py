@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -20,7 +21,7 @@ from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader
 
-README = pages.steps(cluster.PROJECT / "README.md", without="## Try it and test it")
+README = pages.readme_steps()
 UNINSTALL = [step for step in README if step.text.startswith("nodeagent uninstall")]
 _MACHINES_TXT = next(step.text for step in README if "# machines.txt" in step.text)
 ADDRESSES = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", _MACHINES_TXT, re.MULTILINE))
@@ -43,8 +44,8 @@ def wait_tasks(manager: Machine, service: str, count: int) -> None:
     wait_until(do_all_run, TIMEOUT_S, f"{count} tasks of {service}", pause_s=2)
 
 
-@pytest.fixture(scope="package")
-def nodes(lab: Lab) -> Iterator[list[Machine]]:
+@contextlib.contextmanager
+def new_machines(lab: Lab) -> Iterator[list[Machine]]:
     """The servers and then the worker, switched off."""
     with contextlib.ExitStack() as undo:
         lab.run("ip", "address", "add", LAPTOP, "dev", BRIDGE)
@@ -63,9 +64,8 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
         yield machines
 
 
-@pytest.fixture(scope="package")
-def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
-    home = tmp_path_factory.mktemp("readme")
+def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Reader:
+    """Boot the machines, and follow the README until the application answers."""
     key = make_laptop(home)
     docker_client.install(home / "bin")
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
@@ -84,3 +84,14 @@ def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFact
     cluster.on_all(nodes, f"curl -sSf {lab.serve(standin_images.archive('caddy:2'))} | docker load")
     reader.follow(before="sed -i")
     return reader
+
+
+@pytest.fixture(scope="package")
+def nodes(lab: Lab) -> Iterator[list[Machine]]:
+    with new_machines(lab) as machines:
+        yield machines
+
+
+@pytest.fixture(scope="package")
+def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
+    return new_reader(lab, nodes, tmp_path_factory.mktemp("readme"))

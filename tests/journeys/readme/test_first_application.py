@@ -33,7 +33,7 @@ def wait_answers(client: Lab | Machine, port: int) -> None:
 
 
 def push_with_public_ports(reader: Reader) -> None:
-    """Go on to the README's push, unless that is done; it also brings `ports.public`."""
+    """Go on to the README's push, unless that is done; the reader's change is `ports.public`."""
     public = yaml.safe_load(pages.printed("ports.md", "public: [80, 443]"))["ports"]["public"]
     settings = reader.laptop.home / "demo/cluster.yaml"
     text, closed = settings.read_text(), "  cluster: closed\n"
@@ -65,7 +65,7 @@ def test_every_node_answers_and_a_task_reaches_the_virtual_address(
 def test_an_update_loses_no_request(lab: Lab, reader: Reader) -> None:
     wait_answers(lab, 80)
     with asking(lab, ADDRESSES["server1"]) as answers:
-        reader.follow(before="demo/cluster.yaml")
+        reader.follow(before="nodeagent push")
     print(answers)
     assert set(answers) == {"Hello, world", "Hello again"}
 
@@ -79,7 +79,7 @@ def test_a_push_that_restarts_docker_loses_no_request(
     updates no load balancer meanwhile (moby 26.1, libnetwork, `networkLocker`), which on these
     machines takes longer than the 2 s by which a task's stop is announced.
     """
-    reader.follow(before="demo/cluster.yaml")
+    reader.follow(before="nodeagent push")
     running = "docker service ps -f desired-state=running --format {{.Node}} hello_web"
     with_task = nodes[0].sh(running).split()
     asked, *_, node = (each for each in nodes if each.name in with_task)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -47,11 +47,11 @@ class File:
     text: str
 
 
-def steps(page: Path, without: str | None = None) -> list[Command | File]:
-    """All that a page has somebody type or save, in its order, but for the section `without`."""
+def steps(page: Path, without: Iterable[str] = ()) -> list[Command | File]:
+    """All that a page has somebody type or save, in its order, except in the sections `without`."""
     text = page.read_text("utf-8")
-    if without is not None:
-        start = text.index(f"\n{without}\n")
+    for heading in without:
+        start = text.index(f"\n{heading}\n")
         text = text[:start] + text[text.index("\n## ", start + 1) :]
     found: list[Command | File] = []
     for language, code in re.findall(r"```(\w+)\n(.*?)```", text, re.DOTALL):
@@ -60,6 +60,11 @@ def steps(page: Path, without: str | None = None) -> list[Command | File]:
         else:
             found.append(File(code.partition("\n")[0].removeprefix("# "), code))
     return found
+
+
+def readme_steps() -> list[Command | File]:
+    """The README's steps for a cluster, without those that need storage for backups."""
+    return steps(DOCS.parent / "README.md", ("## Try it and test it", "## Turn on backups"))
 
 
 def commands(code: str) -> list[Command]:

@@ -26,6 +26,7 @@ from tests.lab.standins.laptop import Laptop
 PORT = 8098  # of the storage
 ADDRESS = f"rest:http://{GATEWAY}:{PORT}/demo"
 STORAGE_PASSWORD = "hush-hush-4711"
+CREDENTIALS = f"RESTIC_REST_USERNAME=demo\nRESTIC_REST_PASSWORD={STORAGE_PASSWORD}\n"
 POSTGRES = "postgres:17"
 PACKAGES = ("restic", "rsync", "libpopt0")
 CREATE = "docker service create --detach --no-resolve-image --endpoint-mode dnsrr"
@@ -159,9 +160,25 @@ def do_daily_work(node: Machine, **values: object) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
+def storage(lab: Lab, directory: Path) -> Iterator[None]:
+    """Serve the directory to restic at ADDRESS, for a client with CREDENTIALS."""
+    host.prepare(packages={name: f"/usr/bin/{name}" for name in ("rclone", "restic")})
+    serve = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{PORT}", "--config=/dev/null")
+    options = ("--user=demo", f"--pass={STORAGE_PASSWORD}", "--cache-objects=false")
+    lab.start(
+        "storage",
+        *(*serve, *options, directory),
+        listens=lambda pid: is_listening_on(pid, "tcp", PORT),
+    )
+    try:
+        yield
+    finally:
+        lab.stop("storage")
+
+
+@contextlib.contextmanager
 def owner(lab: Lab, home: Path, release: Path | None = None) -> Iterator[Owner]:
     """Yield an owner whose directory asks for backups of volumes, only on request."""
-    host.prepare(packages={name: f"/usr/bin/{name}" for name in ("rclone", "restic")})
     made = Owner(lab, Laptop(lab, home, {"XDG_CACHE_HOME": str(home / "cache")}), make_laptop(home))
     (home / "bin/nodeagent").symlink_to(release or cluster.release())
     for directory in ("demo", "storage"):
@@ -171,19 +188,11 @@ def owner(lab: Lab, home: Path, release: Path | None = None) -> Iterator[Owner]:
         "backups": {"every": "never", "volumes": {"repository": ADDRESS}},
     }
     (home / "demo/cluster.yaml").write_text(yaml.safe_dump(settings))
-    variables = f"RESTIC_REST_USERNAME=demo\nRESTIC_REST_PASSWORD={STORAGE_PASSWORD}\n"
-    (home / "demo/restic.env").write_text(variables)
-    serve = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{PORT}", "--config=/dev/null")
-    options = ("--user=demo", f"--pass={STORAGE_PASSWORD}", "--cache-objects=false")
+    (home / "demo/restic.env").write_text(CREDENTIALS)
     with contextlib.ExitStack() as stack:
         lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
         stack.callback(lab.run, "ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
-        lab.start(
-            "storage",
-            *(*serve, *options, home / "storage"),
-            listens=lambda pid: is_listening_on(pid, "tcp", PORT),
-        )
-        stack.callback(lab.stop, "storage")
+        stack.enter_context(storage(lab, home / "storage"))
         stack.callback(lambda: made.destroy(*made.machines))
         yield made
 
