@@ -24,13 +24,13 @@ def manual() -> str:
     page = Manpage(parser)
     page.description = "create and manage a Docker Swarm cluster"
     page.source, page.manual = f"nodeagent {__version__}", "nodeagent"
-    codes = f"{EXIT_CODES}\n\nThe command consul returns Consul's exit code."
+    codes = f"{EXIT_CODES}\n\nThe consul command returns Consul's exit code."
     typed = [
         (command.epilog or "").removeprefix("example: ")
         for words, command in parsers(parser)
         if words.split()[0] in PUBLIC_COMMANDS
     ]
-    files = f"{paths.SPEC}\n    the spec\n{paths.SECRETS}\n    the keys, for root alone"
+    files = f"{paths.SPEC}\n    the spec\n{paths.SECRETS}\n    the keys, readable only by root"
     sections = {"exit status": codes, "files": files, "examples": "\n".join(dict.fromkeys(typed))}
     for name, text in sections.items():
         shown = text.replace("\\", "\\e").replace("-", "\\-")

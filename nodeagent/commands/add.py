@@ -29,18 +29,20 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "add", run, example="nodeagent add demo worker2 192.0.2.22")
     add_cluster_argument(parser)
     parser.add_argument("name", metavar="NAME", help="the machine's host name")
-    parser.add_argument("login", metavar="LOGIN", help="where to log in: [USER@]HOST[:PORT]")
-    about = "its address in the cluster's network; default: as `address` in cluster.yaml says"
+    parser.add_argument("login", metavar="LOGIN", help="its SSH login, as [USER@]HOST[:PORT]")
+    about = (
+        "its IP address in the cluster's network (default: selected by `address` in cluster.yaml)"
+    )
     parser.add_argument("address", metavar="ADDRESS", nargs="?", help=about)
     parser.allows_options_between_positionals = True
-    about = "default: server for a name such as server2, else worker"
+    about = "the node's role (default: server for a name such as server2, otherwise worker)"
     parser.add_argument("--role", choices=("server", "worker"), help=about)
-    about = "continue without a firewall between here and the machine"
+    about = "continue even if no firewall protects the machine from this computer"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = "the node of this name is destroyed or rebuilt: put this new machine in its place"
+    about = "replace the destroyed or rebuilt node of this name with this machine"
     parser.add_argument("--replace", action="store_true", help=about)
-    about = "with --replace: do not ask first on a terminal"
+    about = "with --replace: do not ask for confirmation"
     parser.add_argument("--yes", action="store_true", help=about)
 
 

@@ -25,25 +25,26 @@ if TYPE_CHECKING:
 
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "adopt", run, example="nodeagent adopt demo 192.0.2.11 --plan")
-    about = "the cluster's name and directory, as for bootstrap; without it, this machine alone"
+    about = "the name of the cluster and of its directory; omit it to adopt only this machine"
     parser.add_argument("name", nargs="?", metavar="NAME", help=about)
-    about = "where to log in to a manager, as [USER@]HOST[:PORT]; or a list as for bootstrap"
+    about = "a manager's SSH login, as [USER@]HOST[:PORT], or a machine list as for bootstrap"
     parser.add_argument("machines", nargs="?", metavar="MANAGER", help=about)
     actions = parser.add_mutually_exclusive_group()
-    about = "show what is found and what would be done; change nothing"
+    about = "show what was found and what would be done, without changing anything"
     actions.add_argument("--plan", action="store_true", help=about)
-    about = "apply the whole spec to adopted nodes: each is drained, and its Engine restarted"
+    about = "apply the whole spec to adopted nodes; this drains each node and restarts Docker"
     actions.add_argument("--options", action="store_true", help=about)
     about = "on a node: revert --options, with the same drain and restart"
     actions.add_argument("--as-found", action="store_true", help=about)
     about = "with NAME: remove nodeagent from all nodes; the Swarm keeps running"
     actions.add_argument("--back", action="store_true", help=about)
-    about = "the file of a release for these machines; default: the one that runs here"
+    about = "the release file to install (default: the release that you are running)"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "without NAME: as for install"
+    about = "without NAME: the spec to install on this machine"
     parser.add_argument("--spec", type=Path, metavar="FILE", dest="spec_file", help=about)
+    about = "without NAME: the secrets to install on this machine"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
-    about = "with --back: do not ask first on a terminal"
+    about = "with --back: do not ask for confirmation"
     parser.add_argument("--yes", action="store_true", help=about)
 
 

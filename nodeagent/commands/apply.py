@@ -28,9 +28,9 @@ def add_to(commands: Any) -> None:
         type=seconds,
         metavar="S",
         default=300.0,
-        help="give up waiting for others after S seconds; default 300",
+        help="stop waiting after S seconds (default: 300)",
     )
-    about = "show what would be changed, as the command plan does; change nothing"
+    about = "only show what would change; the same as `nodeagent plan`"
     parser.add_argument("--plan", action="store_true", help=about)
 
 

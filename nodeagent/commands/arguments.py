@@ -17,7 +17,7 @@ from nodeagent.core.quantities import duration_s
 
 # -- The flags that several commands have: --spec, --plan, and the values of --timeout and --since.
 
-PLAN_HELP = "show what would be done; change nothing"
+PLAN_HELP = "show what would be done, without changing anything"
 
 
 def add_spec_option(parser: argparse.ArgumentParser) -> None:
@@ -27,7 +27,7 @@ def add_spec_option(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="FILE",
         default=paths.SPEC,
-        help=f"the spec; default {paths.SPEC}",
+        help=f"path of the spec (default: {paths.SPEC})",
     )
 
 

@@ -46,7 +46,9 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "backup", run, example="nodeagent backup demo --now")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
-    about = "a backup, by its path or its name in the list; alone, say what is in it"
+    about = (
+        "a cluster backup, by path or by its name in the list; without options, show its contents"
+    )
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
     parser.set_defaults(
@@ -54,23 +56,25 @@ def add_to(commands: Any) -> None:
             not (given.now or given.restore_object or given.download or given.unpack)
         )
     )
-    actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
-    about = "the same as nodeagent restore KIND/NAME; an object can come from FILE"
+    actions.add_argument(
+        "--now", action="store_true", help="take a backup on a server now, and send it"
+    )
+    about = "the same as `nodeagent restore KIND/NAME`; with FILE, take the object from that backup"
     actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
     parser.usage = USAGE
     parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
-    about = "write the files of backups.before to this directory; from FILE, or the newest backup"
+    about = "extract the files of backups.before into DIR, from FILE or from the newest backup"
     actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
-    about = "with CLUSTER: copy FILE, or the newest backup, to this directory"
+    about = "with CLUSTER: download FILE, or the newest backup, into DIR"
     actions.add_argument("--download", type=Path, metavar="DIR", help=about)
-    actions.add_argument("--json", action="store_true", help="the list as JSON")
-    about = "the cluster's secrets.json, to open FILE anywhere but on a server"
+    actions.add_argument("--json", action="store_true", help="print the list as JSON")
+    about = "the cluster's secrets.json, needed to decrypt FILE on a machine that is not a server"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
-    about = "restore the volume on this node; default: the one that it was backed up on"
+    about = "restore the volume on this node (default: the node where it was backed up)"
     parser.add_argument("--node", metavar="NAME", default="", help=about)
-    about = "restore the volume from the backups of this node, or from this repository"
+    about = "restore the volume from the backups of this node or repository"
     parser.add_argument("--from", metavar="NAME", default="", dest="source", help=about)
-    about = "restore the volume's last backup up to this day or minute, in UTC"
+    about = "restore the volume's latest backup up to this date or time, in UTC"
     parser.add_argument("--at", metavar="TIME", default="", help=about)
 
 

@@ -30,32 +30,44 @@ def add_to(commands: Any) -> None:
         run,
         example="nodeagent bootstrap demo machines.txt",
     )
-    about = "the cluster's name, and the directory for its settings, its machines and its keys"
+    about = (
+        "the name of the cluster, and of the directory that holds its settings, machine list and "
+        "keys"
+    )
     parser.add_argument("name", metavar="NAME", help=about)
     parser.add_argument(
         "machines",
         type=Path,
         metavar="MACHINES",
         nargs="?",
-        help="a list with a name and a login for each machine, an Ansible inventory, or the output "
-        "of doctl, hcloud or Terraform; - for stdin; default: NAME/machines.txt",
+        help=(
+            "a file with each machine's name and SSH login, an Ansible inventory, or the output "
+            "of doctl, hcloud or Terraform; - for stdin (default: NAME/machines.txt)"
+        ),
     )
-    about = "in place of a list: the login of each machine; the first three become servers"
+    about = "instead of a file: the SSH login of each machine; the first three become servers"
     parser.add_argument("logins", metavar="USER@HOST", nargs="*", help=about)
     parser.allows_options_between_positionals = True
-    about = "the machines that become servers; default: server1, server2 and so on"
+    about = "the machines that become servers (default: those named server1, server2 and so on)"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
-    about = "the file of a release for a new cluster; default: the one that runs here"
+    about = (
+        "the release file to install on a new cluster (default: the release that you are running)"
+    )
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "continue without a firewall between here and the cluster"
+    about = "continue even if no firewall protects the cluster from this computer"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
-    about = "restore the cluster from this backup: the same as restore --file"
+    about = "restore the cluster from this backup; the same as `restore --file`"
     parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
-    about = "log in to the machines and show what would be done; change nothing there"
+    about = "log in to the machines and show what would be done, without changing them"
     parser.add_argument("--plan", action="store_true", help=about)
-    about = "the servers in NAME/machines.txt that do not answer are destroyed: create it anew"
+    about = (
+        "confirm that the unreachable servers in NAME/machines.txt are destroyed, and create the "
+        "cluster again"
+    )
     parser.add_argument("--destroyed", action="store_true", help=about)
-    about = "do not ask on a terminal before a cluster that has never been ready starts over"
+    about = (
+        "do not ask for confirmation before starting over with a cluster that never became ready"
+    )
     parser.add_argument("--yes", action="store_true", help=about)
     about = "the same as MACHINES"
     parser.add_argument("--machines", type=Path, metavar="FILE", dest="machines_file", help=about)

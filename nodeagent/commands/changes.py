@@ -45,15 +45,20 @@ FORMER_OPTIONS = (
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "changes", run, example="nodeagent changes demo --since 3d")
     add_cluster_argument(parser, is_optional=True)
-    add_node_option(parser, "this node's changes; default: the last of every node")
-    parser.add_argument(
-        "--since", type=parse_time, metavar="TIME", help="a span such as 2h or 3d, or a date"
+    add_node_option(
+        parser, "show only this node's changes (default: the latest changes of every node)"
     )
-    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument(
+        "--since",
+        type=parse_time,
+        metavar="TIME",
+        help="show changes since a date, or in the last period, such as 2h or 3d",
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON")
     parser.usage = USAGE
     exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument(
-        "--cluster", action="store_true", help="the last changes of every node; on a server"
+        "--cluster", action="store_true", help="on a server: show the latest changes of every node"
     )
     add_like_option(exclusive)
     exclusive.add_argument(
@@ -62,10 +67,13 @@ def add_to(commands: Any) -> None:
     exclusive.add_argument(
         "--record-baseline",
         action="store_true",
-        help="accept the node as it is now, and compare with that",
+        help="record the node's current state as the baseline for comparisons",
     )
     exclusive.add_argument(
-        "--revert", type=Path, metavar="FILE", help="restore a file below /etc to what it was"
+        "--revert",
+        type=Path,
+        metavar="FILE",
+        help="revert a file below /etc to its earlier content",
     )
     parser.former_options = FORMER_OPTIONS
 
@@ -76,7 +84,7 @@ def add_like_option(parser: Any) -> None:
         "--like",
         type=Path,
         metavar="FILE",
-        help="compare with the node on which `changes --digest` wrote this; - for stdin",
+        help="compare with another node, using the output of its `changes --digest`; - for stdin",
     )
 
 

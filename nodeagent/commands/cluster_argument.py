@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
     """Add CLUSTER, as `directory`. If it is optional and omitted, the command runs locally."""
-    about = "the directory that bootstrap or adopt has made"
+    about = "the cluster directory, created by bootstrap or adopt"
     if is_optional:
-        about = "a cluster's directory, to do this over SSH; left out, on this node"
+        about = "the cluster directory, to work over SSH; omit it on a node"
     nargs = "?" if is_optional else None
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
 

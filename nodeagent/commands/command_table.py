@@ -8,16 +8,16 @@ from typing import Literal, NamedTuple
 
 
 class Command(NamedTuple):
-    """Where a command is, and what it is for."""
+    """A command's module, its summary, and how it treats a cluster directory."""
 
-    module: str  # the module in commands/ that adds it, perhaps with others
-    about: str  # the end of the sentence "This command is there to …"; one line of the help
-    takes_cluster: bool = False  # it works on this node, or over SSH with a cluster's directory
-    # What becomes of a cluster's directory among its arguments. Unless that is the command's own
-    # matter, commands/relay.py runs it on those nodes, or refuses it.
+    module: str  # the module in commands/ that defines it
+    about: str  # its summary in the help: one line, in the imperative
+    takes_cluster: bool = False  # it works on this node, or over SSH with a cluster directory
+    # What happens if a cluster directory is among its arguments. With "own", the command handles
+    # that itself. Otherwise commands/relay.py runs it on the nodes named here, or refuses it.
     with_cluster: Literal["own", "a server", "all nodes", "refused"] = "own"
-    takes_any_words: bool = False  # so only the first can be a cluster's directory
-    needs_node: bool = False  # without a cluster's directory, it refuses any other machine
+    takes_any_words: bool = False  # if so, only the first word can be a cluster directory
+    needs_node: bool = False  # without a cluster directory, it runs only on a node
 
 
 def _relayed(
@@ -34,42 +34,46 @@ def _local(module: str, about: str) -> Command:
 GROUPS = {
     "create a cluster": {
         "bootstrap": Command("bootstrap", "create a cluster from existing machines, over SSH"),
-        "adopt": Command("adopt", "turn a running Swarm into a cluster, without disturbing it"),
-        "validate": Command("validate", "check a spec, a cluster file or a list of machines"),
+        "adopt": Command("adopt", "start managing an existing Swarm, without disrupting it"),
+        "validate": Command(
+            "validate", "check a cluster directory, a config file or a machine list"
+        ),
     },
     "change a cluster": {
         "deploy": Command("deploy", "deploy a stack file, and wait until its services are up"),
-        "push": Command("push", "give all nodes what the cluster's directory says"),
+        "push": Command("push", "apply the settings in the cluster directory to all nodes"),
         "add": Command("add", "add a machine to a cluster, over SSH"),
-        "remove": Command("remove", "take a machine out of a cluster, and nodeagent off it"),
+        "remove": Command(
+            "remove", "remove a node from a cluster, and uninstall nodeagent from it"
+        ),
         "drain": Command(
             "drain",
-            "move a node's tasks to others without downtime, or end its drain",
+            "move a node's tasks to other nodes, or end the drain",
             takes_cluster=True,
             needs_node=True,
         ),
-        "move": Command("move", "move a service with its volumes to another node"),
+        "move": Command("move", "move a service and its volumes to another node"),
         "reboot": Command("reboot", "reboot a cluster's nodes, one at a time"),
         "update": Command(
             "update",
-            "show which updates are due in a cluster, or apply them now",
+            "list the pending updates, or install them now",
             takes_cluster=True,
             needs_node=True,
         ),
         "backup": Command(
             "backup",
-            "show the state of the backups, take one, or download one",
+            "list, create or download backups",
             takes_cluster=True,
             needs_node=True,
         ),
         "restore": Command(
             "restore",
-            "list what can be restored, or restore a service or the cluster",
+            "restore a service, a volume or the whole cluster from backups",
             takes_cluster=True,
         ),
         "recover": Command(
             "recover",
-            "continue after a lost quorum, new addresses or a damaged Consul",
+            "recover from a lost quorum, new IP addresses or a damaged Consul",
             takes_cluster=True,
             needs_node=True,
         ),
@@ -77,9 +81,9 @@ GROUPS = {
             "uninstall", "delete the Swarm, and remove nodeagent from all machines"
         ),
     },
-    "look at a cluster": {
+    "inspect a cluster": {
         "status": Command(
-            "status", "show the state of a cluster's nodes, or of one node", takes_cluster=True
+            "status", "show the status of all nodes, or of one node", takes_cluster=True
         ),
         "diagnose": Command(
             "diagnose",
@@ -94,71 +98,73 @@ GROUPS = {
         ),
         "logs": Command(
             "logs",
-            "show the log of the agent, of Consul or of the Docker Engine",
+            "show the logs of the agent, Consul or the Docker Engine",
             takes_cluster=True,
         ),
-        "ssh": Command("ssh", "open a shell, or run a command, on a node"),
-        "exec": Command("ssh", "open a shell, or run a command, in a service's container"),
+        "ssh": Command("ssh", "open a shell or run a command on a node"),
+        "exec": Command("ssh", "open a shell or run a command in a service's container"),
     },
     "on a node": {
-        "apply": _local("apply", "make this node what its spec says, once, showing progress"),
-        "plan": _local("plan", "show what apply would change here; change nothing"),
+        "apply": _local("apply", "apply this node's spec once, and show the progress"),
+        "plan": _local("plan", "show what `apply` would change on this node"),
         "pause": _relayed(
             "pause",
-            "have the agent watch and change nothing, until `resume`",
+            "stop the agent from making changes, until you run `resume`",
             "all nodes",
             takes_any_words=True,
         ),
-        "resume": _relayed("pause", "have the agent continue after a pause", "all nodes"),
+        "resume": _relayed("pause", "let a paused agent make changes again", "all nodes"),
         "services": _relayed(
-            "services", "list the containers of all nodes that publish a port", "a server"
+            "services", "list the containers that publish a port, on all nodes", "a server"
         ),
         "timeline": _relayed(
-            "timeline", "show where the time of a boot went, until the node was ready", "a server"
+            "timeline",
+            "show how long each step took from boot until the node was ready",
+            "a server",
         ),
         "consul": _relayed(
             "consul",
-            "run Consul's own command, with this node's token",
+            "run the Consul CLI with this node's token",
             "a server",
             takes_any_words=True,
         ),
         "compose": _relayed(
             "consul", "print this node's Consul (and classic Swarm) as a Compose file", "a server"
         ),
-        "install": _local("install", "put the program, its units and a spec in place"),
-        "leave": _local("leave", "take this node out of its cluster"),
-        "reset": _local("reset", "remove nodeagent and all it made, and restore the owner's files"),
+        "install": _local(
+            "install", "install nodeagent, its systemd units and a spec on this machine"
+        ),
+        "leave": _local("leave", "remove this node from its cluster"),
+        "reset": _local("reset", "remove nodeagent and its data, and restore your original files"),
     },
     "user-data and images": {
-        "user-data": _local("user_data", "write cloud-init user-data for new machines"),
-        "bake": _local("images", "install what all nodes share on a machine that becomes an image"),
-        "seal": _local("images", "remove from a machine what must not be cloned with its image"),
-        "verify-image": _local(
-            "images", "list what an image still has of the machine it was made on"
-        ),
+        "user-data": _local("user_data", "generate cloud-init user-data for new machines"),
+        "bake": _local("images", "prepare a machine image: install what all nodes have in common"),
+        "seal": _local("images", "remove machine-specific data before you create an image"),
+        "verify-image": _local("images", "check an image for leftover machine-specific data"),
     },
     "other": {
         "secrets": _relayed(
-            "secrets", "create and change the keys that a cluster's nodes share", "a server"
+            "secrets", "create and rotate the keys that a cluster's nodes share", "a server"
         ),
-        "schema": Command("validate", "write the JSON Schema of node.yaml to stdout"),
-        "completion": Command("completion", "print the script for tab completion in a shell"),
+        "schema": Command("validate", "print the JSON Schema of node.yaml"),
+        "completion": Command("completion", "print a tab completion script for your shell"),
         "version": Command("help", "show the version of nodeagent"),
-        "help": Command("help", "list the commands, or show the options of one"),
+        "help": Command("help", "list the commands, or show a command's options"),
     },
 }
 
-#: What `nodeagent --help` lists, on one screen: what an owner with a laptop needs.
+#: What `nodeagent --help` lists, on one screen: the commands for managing a cluster remotely.
 EVERYDAY_COMMANDS = (
     *("bootstrap", "adopt", "deploy", "status", "diagnose", "logs", "ssh", "exec", "push", "add"),
-    *("remove", "reboot", "update", "backup", "restore", "recover", "uninstall"),
+    *("remove", "move", "reboot", "update", "backup", "restore", "recover", "uninstall"),
 )
 
 #: The commands that only the agent and systemd run. No help lists them, and none is ever suggested.
 INTERNAL_COMMANDS = {
     "run": Command(
         "internal_commands",
-        "make this node what its spec says, continuously; the systemd unit starts it",
+        "apply this node's spec continuously; nodeagent.service runs it",
     ),
     "before-engine": Command(
         "internal_commands",
@@ -181,25 +187,25 @@ INTERNAL_COMMANDS = {
         "internal_commands", "back up and restore this node's volumes; the agent runs it"
     ),
     "unpause-containers": Command(
-        "internal_commands", "end the pause for a backup of volumes; a timer runs it"
+        "internal_commands", "unpause containers after a volume backup; a timer runs it"
     ),
     "send-to-restic": Command(
-        "internal_commands", "store a backup beside those of the volumes; the agent runs it"
+        "internal_commands", "store a cluster backup with the volume backups; the agent runs it"
     ),
     "wait-for-volumes": Command(
         "internal_commands", "wait until a restored cluster has its volumes; restore runs it"
     ),
     "block-volumes": Command(
-        "internal_commands", "keep containers from mounting awaited volumes; the agent runs it"
+        "internal_commands", "block the volumes that are waiting for a restore; the agent runs it"
     ),
     "try-storage": Command(
-        "internal_commands", "read and write the storage for backups; push and bootstrap run it"
+        "internal_commands", "test access to the backup storage; push and bootstrap run it"
     ),
     "install-wireguard": Command(
         "internal_commands", "install the packages for encryption; the agent runs it"
     ),
     "wait-for-encryption": Command(
-        "internal_commands", "wait until encryption is as the spec says; push runs it"
+        "internal_commands", "wait until encryption matches the spec; push runs it"
     ),
     "recovery-task": Command(
         "internal_commands", "survey this node, or do its part of a recovery; recover runs it"
@@ -209,14 +215,14 @@ INTERNAL_COMMANDS = {
         "record a snapshot of this node's configuration; the agent runs it",
     ),
     "heartbeat-here": Command(
-        "internal_commands", "call the heartbeat's address if all is well; the agent runs it"
+        "internal_commands", "call the heartbeat URL if all is well; the agent runs it"
     ),
     "explain-failures": Command(
         "internal_commands",
         "print the reason codes of failing services; the agent runs it",
     ),
     "going-down": Command(
-        "internal_commands", "move this node's tasks at its shutdown; systemd runs it"
+        "internal_commands", "drain this node during its shutdown; systemd runs it"
     ),
     "repair-fdb": Command(
         "internal_commands", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
@@ -243,5 +249,5 @@ CHANGING_COMMANDS = (
     *("bake", "seal", "recovery-task", "wait-for-volumes", "wait-for-encryption"),
 )
 
-#: The names that commands had in earlier releases. They still work, and no help lists them.
+#: Command names of earlier releases. They still work, and no help lists them.
 FORMER_NAMES = {"picture": "record-baseline", "mend-rows": "repair-fdb"}

@@ -18,7 +18,7 @@ SHELLS = ("bash", "zsh", "fish")
 DIRECTORY_METAVARS = ("CLUSTER", "DIR")
 INSTRUCTIONS = """
 
-To load it in every shell, add its line to that shell's file:
+To enable completion permanently, add one line to your shell's startup file:
 
   ~/.bashrc                    eval "$(nodeagent completion bash)"
   ~/.zshrc, after compinit     eval "$(nodeagent completion zsh)"

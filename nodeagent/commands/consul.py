@@ -38,7 +38,7 @@ def add_to(commands: Any) -> None:
         "words",
         nargs=argparse.REMAINDER,
         metavar="WORD",
-        help="passed on to Consul, which also sets the exit code",
+        help="arguments for Consul, whose exit code is returned",
     )
 
 

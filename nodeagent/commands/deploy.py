@@ -19,12 +19,14 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "deploy", run, example="nodeagent deploy demo stack.yaml")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser)
-    about = "a stack file; several are merged as Docker merges them"
+    about = "a stack file; several files are merged as Docker merges them"
     parser.add_argument("files", type=Path, nargs="+", metavar="FILE", help=about)
-    about = "the stack's name; default: `name` in the file, or else the name of its directory"
+    about = (
+        "the stack's name (default: `name` in the file, or else the name of the file's directory)"
+    )
     parser.add_argument("--name", metavar="STACK", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = f"how long to wait for the services; default {TIMEOUT_S:g}"
+    about = f"wait at most S seconds for the services (default: {TIMEOUT_S:g})"
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
 
 

@@ -63,18 +63,18 @@ def add_to(commands: Any) -> None:
         example="nodeagent diagnose demo",
     )
     # Not a Path, which would drop the slash of `./NAME`.
-    about = "a cluster's directory, to do this over SSH; left out, on this node"
+    about = "the cluster directory, to work over SSH; omit it on a node"
     parser.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
     parser.add_argument(
-        "service", metavar="SERVICE", nargs="?", help="only this service, or this stack's services"
+        "service", metavar="SERVICE", nargs="?", help="diagnose only this service or stack"
     )
-    add_node_option(parser, "this node's own report; default: all nodes")
-    parser.add_argument("--json", action="store_true", help="as JSON")
+    add_node_option(parser, "show only this node's report (default: all nodes)")
+    parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
-        "--all", action="store_true", help="every finding, also those for information only"
+        "--all", action="store_true", help="show all findings, including informational ones"
     )
     parser.add_argument(
-        "--deep", action="store_true", help="try more of overlay networks, for up to 30 s"
+        "--deep", action="store_true", help="test overlay networks more thoroughly, for up to 30 s"
     )
     add_like_option(parser)
     parser.add_argument(
@@ -82,29 +82,40 @@ def add_to(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID",
-        help="only these checks: host.dns, 'consul.*' or a layer such as swarm; can be repeated",
+        help=(
+            "run only these checks, such as host.dns, 'consul.*' or the layer swarm; can be "
+            "repeated"
+        ),
     )
     parser.add_argument("--list", action="store_true", help="list all checks")
-    parser.add_argument("--explain", metavar="ID", help="what a check means, and what to do")
-    parser.add_argument("--wait", action="store_true", help="repeat until all is healthy")
+    parser.add_argument(
+        "--explain", metavar="ID", help="explain a check, and what to do if it fails"
+    )
+    parser.add_argument("--wait", action="store_true", help="repeat until everything is healthy")
     about = "with --wait: give up after S seconds"
     parser.add_argument("--timeout", type=seconds, metavar="S", help=about)
     parser.add_argument(
         "--fail-on",
         choices=("warn", "fail"),
         default="fail",
-        help="the lowest severity that gives exit code 3; default fail",
+        help="the lowest severity that results in exit code 3 (default: fail)",
     )
     parser.add_argument(
         "--bundle",
         type=Path,
         metavar="FILE",
-        help="write the facts, with secrets redacted, to check elsewhere; - for stdout",
+        help=(
+            "save the collected facts, with secrets redacted, to diagnose them elsewhere; - for "
+            "stdout"
+        ),
     )
     parser.add_argument(
-        "--facts", type=Path, metavar="FILE", help="check the facts of a bundle; - for stdin"
+        "--facts",
+        type=Path,
+        metavar="FILE",
+        help="diagnose a saved bundle instead of this machine; - for stdin",
     )
-    about = "with --bundle: include what applications have logged, which may be confidential"
+    about = "with --bundle: include application logs, which may be confidential"
     parser.add_argument("--with-logs", action="store_true", help=about)
     parser.rewrite_former_words = _with_timeout_option
     parser.allows_options_between_positionals = True

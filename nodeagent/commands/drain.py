@@ -28,22 +28,26 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "drain", run, example="nodeagent drain demo worker1")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
-    about = "with CLUSTER or on a server, any node; default: this one"
+    about = "the node to drain (default: this node); a worker can drain only itself"
     parser.add_argument("node", nargs="?", metavar="NODE", help=about)
     actions = parser.add_mutually_exclusive_group()
-    actions.add_argument("--back", action="store_true", help="let the node have tasks again")
+    actions.add_argument(
+        "--back", action="store_true", help="end the drain, so that the node can run tasks again"
+    )
     actions.add_argument(
         "--force",
         action="store_true",
-        help="drain it even if a service has data there, or its new task does not run",
+        help=(
+            "drain the node even if a service has data on it, or a replacement task does not start"
+        ),
     )
     parser.add_argument(
         "--timeout",
         type=seconds,
         metavar="S",
         default=float(MOVE_TIMEOUT_S),
-        help="give up new tasks that do not run after S seconds, "
-        f"{MAX_MOVE_TIMEOUT_S} at most; default {MOVE_TIMEOUT_S}",
+        help="give up on replacement tasks that are not running after S seconds "
+        f"(default: {MOVE_TIMEOUT_S}, maximum: {MAX_MOVE_TIMEOUT_S})",
     )
 
 

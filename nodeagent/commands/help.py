@@ -18,9 +18,9 @@ from nodeagent.core.errors import Exit
 def add_to(commands: Any) -> None:
     add_command(commands, "version", run_version, example="nodeagent version")
     parser = add_command(commands, "help", run_help, example="nodeagent help bootstrap")
-    about = "a command, such as push or secrets rotate; left out, list the usual ones"
+    about = "a command, such as push or secrets rotate; omit it to list the common commands"
     parser.add_argument("names", nargs="*", metavar="COMMAND", help=about)
-    parser.add_argument("--all", action="store_true", help="list all commands, and the exit codes")
+    parser.add_argument("--all", action="store_true", help="list all commands and the exit codes")
 
 
 def run_version(_arguments: argparse.Namespace) -> int:

@@ -37,7 +37,10 @@ def add_to(commands: Any) -> None:
     seal.add_argument(
         "--force",
         action="store_true",
-        help="even if this node has not left its cluster, or has the last copy of its key",
+        help=(
+            "continue even if this node has not left its cluster, or has the last copy of the "
+            "cluster key"
+        ),
     )
 
     verify = add_command(
@@ -50,9 +53,9 @@ def add_to(commands: Any) -> None:
         "--root",
         type=Path,
         metavar="DIR",
-        help="where the image is mounted; default: this machine",
+        help="where the image is mounted (default: check this machine)",
     )
-    verify.add_argument("--json", action="store_true", help="as JSON")
+    verify.add_argument("--json", action="store_true", help="print JSON")
 
 
 def run_bake(arguments: argparse.Namespace) -> int:

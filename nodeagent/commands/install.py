@@ -21,13 +21,23 @@ def add_to(commands: Any) -> None:
         example="sudo nodeagent install --spec node.yaml --secrets secrets.json",
     )
     parser.add_argument(
-        "--spec", type=Path, metavar="FILE", dest="spec_file", help=f"becomes {paths.SPEC}"
+        "--spec",
+        type=Path,
+        metavar="FILE",
+        dest="spec_file",
+        help=f"the spec, which is installed as {paths.SPEC}",
     )
     parser.add_argument(
-        "--secrets", type=Path, metavar="FILE", dest="secrets_file", help=f"becomes {paths.SECRETS}"
+        "--secrets",
+        type=Path,
+        metavar="FILE",
+        dest="secrets_file",
+        help=f"the keys, which are installed as {paths.SECRETS}",
     )
     parser.add_argument(
-        "--no-start", action="store_true", help="only enable the unit, as for an image"
+        "--no-start",
+        action="store_true",
+        help="enable the agent without starting it, for example in an image",
     )
 
 

@@ -37,10 +37,10 @@ def add_to(commands: Any) -> None:
     add_spec_option(parser)
 
     parser = add("going-down", run_going_down, "sudo nodeagent going-down --reboot")
-    parser.add_argument("--reboot", action="store_true", help="the machine comes back at once")
+    parser.add_argument("--reboot", action="store_true", help="the machine is rebooting")
 
     parser = add("volumes-here", run_volumes_here)
-    about = "only remove the copies that a killed job has left"
+    about = "only remove the copies that a killed job left behind"
     parser.add_argument("--tidy", action="store_true", help=about)
 
     example = "sudo nodeagent unpause-containers 4c01db0b339c"
@@ -48,14 +48,14 @@ def add_to(commands: Any) -> None:
     parser.add_argument("ids", nargs="*", metavar="ID", help="the id of a container")
 
     parser = add("send-to-restic", run_send_to_restic, "sudo nodeagent send-to-restic demo.backup")
-    parser.add_argument("file", type=Path, metavar="FILE", help="a backup of the cluster")
+    parser.add_argument("file", type=Path, metavar="FILE", help="a cluster backup")
 
     add("before-engine", run_before_engine, "systemctl restart docker.service")
     add("update-here", run_update_here, "systemctl start nodeagent-update.service")
     add("backup-here", run_backup_here)
     add("restore-here", run_restore_here)
     parser = add("wait-for-volumes", run_wait_for_volumes)
-    about = "what the owner calls the cluster's directory, for the commands in messages"
+    about = "the path of the user's cluster directory, for commands in messages"
     parser.add_argument("--directory", metavar="NAME", help=about)
     add("block-volumes", run_block_volumes)
     add("try-storage", run_try_storage, "sudo nodeagent try-storage")
@@ -66,7 +66,7 @@ def add_to(commands: Any) -> None:
         run_recovery_task,
         """sudo nodeagent recovery-task '{"action":"survey"}'""",
     )
-    parser.add_argument("task", metavar="JSON", help="what is to be done")
+    parser.add_argument("task", metavar="JSON", help="the task to run")
     add("record-baseline", run_record_baseline)
     add("heartbeat-here", run_heartbeat_here)
     add("explain-failures", run_explain_failures, "nodeagent explain-failures")

@@ -24,7 +24,7 @@ def add_to(commands: Any) -> None:
         commands,
         "leave",
         run,
-        about="take this node out of its cluster; if interrupted, run it again to continue",
+        about="remove this node from its cluster; if interrupted, run it again to continue",
         example="sudo nodeagent leave --timeout 600",
     )
     add_spec_option(parser)
@@ -33,17 +33,17 @@ def add_to(commands: Any) -> None:
         type=seconds,
         metavar="S",
         default=300.0,
-        help="stop waiting for others after S seconds and say what for; default 300",
+        help="stop waiting after S seconds, and report what is still pending (default: 300)",
     )
     parser.add_argument(
         "--without-quorum",
         action="store_true",
-        help="leave even if the cluster's servers would lose their quorum, or have none",
+        help="leave even if the servers would lose their quorum, or have already lost it",
     )
     parser.add_argument(
         "--force",
         action="store_true",
-        help="leave even if a service has data here, or its new task does not run",
+        help="leave even if a service has data on this node, or a replacement task does not start",
     )
 
 

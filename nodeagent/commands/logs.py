@@ -43,13 +43,15 @@ RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "logs", run, example="nodeagent logs demo --since 2h")
     add_cluster_argument(parser, is_optional=True)
-    add_node_option(parser, "only this node; default: all, merged by time")
-    parser.add_argument("--unit", choices=UNITS, default="agent", help="whose log; default agent")
-    about = "a span such as 2h or 3d, or a date; times are in UTC"
+    add_node_option(parser, "show only this node's log (default: all nodes, merged by time)")
+    parser.add_argument(
+        "--unit", choices=UNITS, default="agent", help="which log to show (default: agent)"
+    )
+    about = "show entries since a date or time in UTC, or in the last period, such as 2h or 3d"
     parser.add_argument("--since", type=parse_time, metavar="TIME", help=about)
-    about = f"the last N entries of each node; default {DEFAULT_LINES}, or all with --since"
+    about = f"show the last N entries of each node (default: {DEFAULT_LINES}, or all with --since)"
     parser.add_argument("--lines", type=_line_count, metavar="N", help=about)
-    about = "show new lines as they come, until interrupted"
+    about = "keep printing new entries, until interrupted"
     parser.add_argument("-f", "--follow", action="store_true", help=about)
 
 

@@ -25,13 +25,15 @@ def add_to(commands: Any) -> None:
         commands, "move", run, example="nodeagent move demo site_db worker2 --plan"
     )
     parser.allows_options_between_positionals = True
-    about = "a cluster's directory; on a server, the cluster's name"
+    about = "the cluster directory, or on a server the cluster's name"
     parser.add_argument("directory", metavar="CLUSTER", help=about)
-    about = "the service; those that share its volumes move too"
+    about = "the service to move; services that share its volumes move with it"
     parser.add_argument("service", metavar="SERVICE", help=about)
-    parser.add_argument("node", metavar="NODE", help="the node to move it to")
-    parser.add_argument("--plan", action="store_true", help="check and describe the move, and stop")
-    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    parser.add_argument("node", metavar="NODE", help="the destination node")
+    parser.add_argument(
+        "--plan", action="store_true", help="check and describe the move, without changing anything"
+    )
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     add_relay_options(parser)
 
 

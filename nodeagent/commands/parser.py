@@ -22,28 +22,28 @@ from nodeagent.commands.command_table import (
 USAGE = "nodeagent [-v] COMMAND ..."
 SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
 INTRODUCTION = """\
-Begin with `nodeagent bootstrap demo machines.txt`, which creates the directory
-demo/. The other commands take that directory, as in `nodeagent status demo`."""
+Start with `nodeagent bootstrap demo machines.txt`. It creates the cluster
+directory demo/, which the other commands take, as in `nodeagent status demo`."""
 MORE_HELP = "Use `nodeagent help COMMAND` for options, and `help --all` for all commands."
 #: For the help of a command that commands/relay.py runs, by where it does.
 RELAY_HELP = """\
-With a cluster's directory as its first argument, this runs over SSH on
-{}, or on the node that --node NAME names."""
+If the first argument is a cluster directory, this command runs over SSH
+on {}, or on the node selected with --node NAME."""
 OPTIONS = """\
 options:
-  -h, --help     show this help; after a command, its options and an example
-  -v, --verbose  log more; before or after the command
+  -h, --help     show this help, or a command's options and an example
+  -v, --verbose  print debug messages; allowed before or after the command
   --version      show the version of nodeagent"""
 EXIT_CODES = """\
-    0  done, or ready
+    0  success, or ready
     1  a bug in nodeagent
-    2  the command line is wrong
+    2  invalid command line
     3  blocked or refused, or diagnose found a fault: you have to act
     4  diagnose found no fault, but has a warning
-    5  diagnose found nothing, but could not check all (without root, say)
-    6  not ready yet, or something outside failed; trying again may help
+    5  diagnose found nothing, but could not run every check (e.g. without root)
+    6  not ready yet, or an external system failed; retrying may help
    77  needs root
-   78  the spec or the secrets are wrong
+   78  invalid spec or secrets
   130  interrupted by Ctrl-C"""
 
 
@@ -153,7 +153,7 @@ class Parser(argparse.ArgumentParser):
             return f"{message} (for the log of a service, run: docker service logs {words[0]})"
         command = COMMANDS_FOR_A_CLUSTER.get(self._command_name)
         if command and self._command_name != "user-data":
-            message += f" ({self._command_name} works on this node alone; for a cluster: {command})"
+            message += f" ({self._command_name} works only on this node; for a cluster: {command})"
         return message
 
     @property
@@ -165,7 +165,7 @@ class Parser(argparse.ArgumentParser):
 
         command = COMMANDS_ON_A_NODE.get(self._command_name)
         if command and "arguments are required: CLUSTER" in message:  # argparse's words
-            message += f" (on a node, for that node alone: {command})"
+            message += f" (to do this for one node, run there: {command})"
         super().error(f"{message}; see {self.prog} --help")
 
 
@@ -174,7 +174,7 @@ class _MainParser(Parser):
 
     def format_help(self) -> str:
         commands = "\n".join(f"  {name:<10} {COMMANDS[name].about}" for name in EVERYDAY_COMMANDS)
-        return f"usage: {USAGE}\n\n{commands}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
+        return f"usage: {USAGE}\n{commands}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
 
     def command_names(self) -> Sequence[str]:
         return list(PUBLIC_COMMANDS)
@@ -196,7 +196,7 @@ def make_parser(argv: Sequence[str] | None = None) -> Parser:
     parser.add_argument(
         "--version", action="version", version=version_line(), help=COMMANDS["version"].about
     )
-    parser.add_argument("-v", "--verbose", action="store_true", help="log more")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print debug messages")
     commands = parser.add_subparsers(
         title="commands",
         dest="command_name",

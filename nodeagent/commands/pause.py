@@ -22,7 +22,9 @@ def add_to(commands: Any) -> None:
         run_pause,
         example="sudo nodeagent pause looking into slow disks",
     )
-    parser.add_argument("reason", nargs="*", metavar="REASON", help="why; shown with the status")
+    parser.add_argument(
+        "reason", nargs="*", metavar="REASON", help="the reason for the pause, which `status` shows"
+    )
     add_command(
         commands,
         "resume",

@@ -32,7 +32,7 @@ def add_to(commands: Any) -> None:
         example="sudo nodeagent plan",
     )
     add_spec_option(parser)
-    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:

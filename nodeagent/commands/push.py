@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "push", run, example="nodeagent push demo --plan")
     add_cluster_argument(parser)
-    about = "show what would change on which node; change nothing"
+    about = "show what would change on each node, without changing anything"
     parser.add_argument("--plan", action="store_true", help=about)
-    about = "also give all nodes the release of nodeagent that runs here"
+    about = "also upgrade all nodes to the nodeagent release that you are running"
     parser.add_argument("--upgrade", action="store_true", help=about)
-    about = "give all nodes this file of a release, even an older one"
+    about = "install this release file on all nodes, even if it is older"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "replace what was edited in a node's own spec"
+    about = "overwrite settings that were edited directly on a node"
     parser.add_argument("--overwrite", action="store_true", help=about)
-    about = "leave out a node that is down; can be repeated"
+    about = "skip a node that is down; can be repeated"
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
-    about = f"how long each node may take to be ready; default {PUSH_TIMEOUT_S:.0f}"
+    about = f"wait at most S seconds for each node to be ready (default: {PUSH_TIMEOUT_S:.0f})"
     parser.add_argument("--timeout", type=seconds, metavar="S", default=PUSH_TIMEOUT_S, help=about)
-    about = "go on although a service could start without its data, or backups would be deleted"
+    about = "continue even if a service could start without its data, or backups would be deleted"
     parser.add_argument("--force", action="store_true", help=about)
 
 

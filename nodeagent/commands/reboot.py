@@ -18,14 +18,14 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "reboot", run, example="nodeagent reboot demo worker1")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser)
-    about = "names in the cluster's machines.txt; default: all"
+    about = "the nodes to reboot, as named in machines.txt (default: all)"
     parser.add_argument("nodes", nargs="*", default=[], metavar="NODE", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = "go on although a service could start without its data, or a drain fails"
+    about = "continue even if a service could start without its data, or a drain fails"
     parser.add_argument("--force", action="store_true", help=about)
-    about = f"for each node to be ready again; default {TIMEOUT_S:g}"
+    about = f"wait at most S seconds for each node to be ready again (default: {TIMEOUT_S:g})"
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
-    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

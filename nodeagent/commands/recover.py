@@ -24,18 +24,21 @@ def add_to(commands: Any) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="a server that will never come back; can be repeated",
+        help="a server that is permanently lost; can be repeated",
     )
     parser.add_argument(
         "--rejoin",
         action="store_true",
-        help="on a server: another one has recovered; join it, and keep a copy of the old state",
+        help=(
+            "on a server: join another server that has already recovered, and keep a copy of the "
+            "old state"
+        ),
     )
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument(
-        "--yes", action="store_true", help="make the changes, and do not ask first"
+        "--yes", action="store_true", help="make the changes without asking for confirmation"
     )
-    about = "show what would be done, and change nothing; on a server, this is the default"
+    about = "show what would be done, without changing anything; on a server, this is the default"
     actions.add_argument("--plan", action="store_true", help=about)
 
 

@@ -17,13 +17,16 @@ from nodeagent.machine.terminal import confirm
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "remove", run, example="nodeagent remove demo worker2")
     add_cluster_argument(parser)
-    parser.add_argument("node", metavar="NODE", help="its name in the cluster's machines.txt")
-    about = "the machine is destroyed: take it off the list, or, if unlisted, out of the Swarm"
+    parser.add_argument("node", metavar="NODE", help="the node's name in machines.txt")
+    about = (
+        "the machine no longer exists: remove it from machines.txt, or from the Swarm if it is "
+        "not listed there"
+    )
     parser.add_argument("--destroyed", action="store_true", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = "go on although a service would start on another node without its data"
+    about = "continue even if a service would start on another node without its data"
     parser.add_argument("--force", action="store_true", help=about)
-    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

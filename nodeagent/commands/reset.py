@@ -21,14 +21,17 @@ def add_to(commands: Any) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="even if this node has not left its cluster; also removes the copies from recover",
+        help=(
+            "continue even if this node has not left its cluster, and also delete the copies "
+            "that `recover` made"
+        ),
     )
     parser.add_argument(
         "--drop-secrets",
         action="store_true",
-        help=f"remove {paths.SECRETS}, too: it may be the last copy of the cluster's key",
+        help=f"also delete {paths.SECRETS}, which may be the last copy of the cluster key",
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(arguments: argparse.Namespace) -> int:

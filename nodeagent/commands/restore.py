@@ -42,39 +42,43 @@ def add_to(commands: Any) -> None:
     parser.usage = USAGE
     parser.allows_options_between_positionals = True
     # A word, and no path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.
-    about = "a cluster's directory, to do this over SSH; left out, on this server"
+    about = "the cluster directory, to work over SSH; omit it on a server"
     parser.add_argument("directory", metavar="CLUSTER", nargs="?", default="", help=about)
     about = (
-        "a service or a stack, with its volumes; or volume/NAME, secret/NAME, config/NAME or "
-        "network/NAME; left out, list the backups"
+        "a service or stack to restore with its volumes, or volume/NAME, secret/NAME, "
+        "config/NAME or network/NAME; omit it to list the backups"
     )
     parser.add_argument("what", metavar="WHAT", nargs="?", default="", help=about)
-    about = "take the last backups up to this day, minute or second, in UTC"
+    about = "use the latest backups up to this date or time, in UTC"
     parser.add_argument("--at", metavar="TIME", default="", help=about)
-    about = "take the backups of this node, repository or cluster; can be repeated"
+    about = "use the backups of this node, repository or cluster; can be repeated"
     parser.add_argument("--from", metavar="NAME", action="append", dest="sources", help=about)
     about = "restore the volumes on this node"
     parser.add_argument("--node", metavar="NAME", default="", help=about)
-    about = "restore it under this name"
+    about = "restore under a different name"
     parser.add_argument("--as", metavar="NAME", default="", dest="new_name", help=about)
-    about = "leave this volume as it is; can be repeated"
+    about = "do not restore this volume; can be repeated"
     parser.add_argument("--keep", metavar="VOLUME", action="append", help=about)
-    about = "restore no volume, and let a service that waits for one start without it"
+    about = "restore no volumes, and let a service that is waiting for them start without its data"
     parser.add_argument("--empty", action="store_true", help=about)
-    about = "restore the whole cluster onto the new machines in this list"
+    about = "restore the whole cluster onto the new machines listed in FILE"
     parser.add_argument("--machines", type=Path, metavar="FILE", help=about)
-    about = "with --machines: beside the running cluster, which is left alone"
+    about = "with --machines: test the restore, without affecting the running cluster"
     parser.add_argument("--rehearse", action="store_true", help=about)
-    about = "with --machines: take this backup of the cluster, and none from the storage"
+    about = "with --machines: use this cluster backup instead of one from the storage"
     parser.add_argument("--file", type=Path, metavar="FILE", help=about)
-    about = "with --machines: as for bootstrap"
+    about = "with --machines: the machines that become servers"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
+    about = "with --machines: the release file to install"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "with --machines: continue even if no firewall protects them from this computer"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
-    parser.add_argument("--plan", action="store_true", help="say what would be restored, and stop")
-    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
-    parser.add_argument("--list", action="store_true", help="list all backups, and restore none")
-    parser.add_argument("--json", action="store_true", help="the same as JSON")
+    parser.add_argument(
+        "--plan", action="store_true", help="show what would be restored, without changing anything"
+    )
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("--list", action="store_true", help="list all backups instead of restoring")
+    parser.add_argument("--json", action="store_true", help="print that list as JSON")
     add_relay_options(parser)
     parser.set_defaults(only_reads=_only_lists)
 

@@ -36,17 +36,17 @@ def add_to(commands: Any) -> None:
         subcommands,
         "new",
         run_new,
-        about="write a new cluster's keys to a file",
+        about="generate the keys for a new cluster, and write them to a file",
         example="nodeagent secrets new secrets.json",
     )
-    about = "which must not exist yet, and gets mode 600; - for stdout"
+    about = "the file to create, with mode 600; it must not exist yet; - for stdout"
     new.add_argument("file", type=Path, metavar="FILE", help=about)
 
     rotate = add_command(
         subcommands,
         "rotate",
         run_rotate,
-        about="change keys of the running cluster, on a server; if interrupted, run it again",
+        about="on a server: rotate the cluster's keys; if interrupted, run it again",
         example="sudo nodeagent secrets rotate gossip",
     )
     rotate.add_argument(
@@ -54,25 +54,25 @@ def add_to(commands: Any) -> None:
         choices=("gossip", "tokens", "ca", "swarm", "wireguard"),
         metavar="{gossip,tokens,ca,swarm,wireguard}",
         help="Consul's gossip key, its access tokens, the CA, the Swarm's join tokens, or each "
-        "node's key for WireGuard",
+        "node's WireGuard key",
     )
     rotate.add_argument(
         "--without",
         action="append",
         default=[],
         metavar="NODE",
-        help="do not wait for this node, which is gone: it needs new keys if it comes back",
+        help="do not wait for this lost node; it will need new keys if it returns",
     )
 
     forget = add_command(
         subcommands,
         "forget",
         run_forget,
-        about="on a server: revoke a lost node's token, so that a new one can have its name",
+        about="on a server: revoke a lost node's token, so that a new node can use its name",
         example="sudo nodeagent secrets forget worker1",
     )
-    forget.add_argument("node", metavar="NODE", help="its host name")
-    forget.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    forget.add_argument("node", metavar="NODE", help="the lost node's host name")
+    forget.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run_new(arguments: argparse.Namespace) -> int:

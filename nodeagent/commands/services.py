@@ -47,7 +47,7 @@ def add_to(commands: Any) -> None:
         run,
         example="nodeagent services",
     )
-    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:

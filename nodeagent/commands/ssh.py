@@ -10,25 +10,27 @@ from nodeagent.commands.cluster_argument import add_cluster_argument, open_clust
 from nodeagent.commands.parser import add_command
 
 COMMAND_HELP = """
-COMMAND follows --, and is a shell if it is left out. It gets its arguments
-unchanged, this computer's input, and a terminal if there is one. Its exit code
-is passed on."""
+Put COMMAND after --, or omit it to open a shell. Its arguments are passed
+unchanged, it reads your stdin, and its exit code is returned. A terminal is
+allocated if stdin and stdout are terminals."""
 
 
 def add_to(commands: Any) -> None:
     ssh = add_command(commands, "ssh", run_ssh, example="nodeagent ssh demo worker1 -- df -h")
     ssh.usage = "%(prog)s [-h] CLUSTER [NODE] [-- COMMAND ...]"
     add_cluster_argument(ssh)
-    about = "its name in the cluster's machines.txt; default: a server that answers"
+    about = "the node's name in machines.txt (default: a reachable server)"
     ssh.add_argument("node", nargs="?", metavar="NODE", help=about)
 
     example = "nodeagent exec demo db -- pg_dump app > app.sql"
     exec_ = add_command(commands, "exec", run_exec, example=example)
     exec_.usage = "%(prog)s [-h] [--node NAME] CLUSTER SERVICE [-- COMMAND ...]"
     add_cluster_argument(exec_)
-    about = "a service, with or without its stack's name; or a task, such as web.2, or its id"
+    about = (
+        "a service name, with or without the stack prefix; a task name, such as web.2; or a task ID"
+    )
     exec_.add_argument("service", metavar="SERVICE", help=about)
-    exec_.add_argument("--node", metavar="NAME", help="take the service's task on this node")
+    exec_.add_argument("--node", metavar="NAME", help="use the service's task on this node")
 
     for parser in (ssh, exec_):
         parser.takes_remote_command = True

@@ -45,22 +45,24 @@ def add_to(commands: Any) -> None:
         example="nodeagent status demo --wait --timeout 120",
     )
     add_cluster_argument(parser, is_optional=True)
-    add_node_option(parser, "the status of this node; default: all nodes")
-    parser.add_argument("--cluster", action="store_true", help="every node, as Consul knows it")
+    add_node_option(parser, "show only this node's status (default: all nodes)")
+    parser.add_argument(
+        "--cluster", action="store_true", help="on a node: show all nodes, as recorded in Consul"
+    )
     parser.add_argument(
         "--wait",
         action="store_true",
-        help="return when the node is ready; with CLUSTER or --cluster, when all are",
+        help="wait until the node is ready; with CLUSTER or --cluster, until all nodes are",
     )
     parser.add_argument(
-        "--watch", action="store_true", help="show every change until interrupted, or q"
+        "--watch", action="store_true", help="keep showing changes, until you press q or Ctrl-C"
     )
     parser.add_argument("--timeout", type=seconds, metavar="S", help="give up after S seconds")
     parser.add_argument(
-        "--json", action="store_true", help="as JSON; with --watch, one line for each change"
+        "--json", action="store_true", help="print JSON; with --watch, one line for each change"
     )
     parser.add_argument(
-        "--steps", action="store_true", help="every step of one node, also those that are done"
+        "--steps", action="store_true", help="show all steps of one node, including completed ones"
     )
 
 

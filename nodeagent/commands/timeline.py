@@ -42,13 +42,17 @@ def add_to(commands: Any) -> None:
     )
     shown_boots = parser.add_mutually_exclusive_group()
     shown_boots.add_argument(
-        "--cluster", action="store_true", help="the last boot of every node; on a server"
+        "--cluster", action="store_true", help="on a server: show the last boot of every node"
     )
     shown_boots.add_argument(
-        "--boot", type=int, default=0, metavar="N", help="N boots before the last one"
+        "--boot",
+        type=int,
+        default=0,
+        metavar="N",
+        help="show an earlier boot: 1 is the one before the last",
     )
-    parser.add_argument("--json", action="store_true", help="as JSON")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw an SVG image; - for stdout")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="write an SVG image; - for stdout")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -21,16 +21,16 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "uninstall", run, example="nodeagent uninstall demo --plan")
     parser.description = f"{parser.description}\n{WHAT_IS_DELETED}"
     add_cluster_argument(parser)
-    about = "leave out a node that is down; can be repeated"
+    about = "skip a node that is down; can be repeated"
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument("--plan", action="store_true", help=PLAN_HELP)
     actions.add_argument(
-        "--yes", action="store_true", help="do it without asking; this cannot be undone"
+        "--yes", action="store_true", help="do not ask for confirmation; this cannot be undone"
     )
-    about = "go on although a service of an adopted Swarm could start without its data"
+    about = "continue even if a service of an adopted Swarm could start without its data"
     parser.add_argument("--force", action="store_true", help=about)
-    about = "go on although the directory has no keys that identify the cluster"
+    about = "continue even if the directory has no keys that identify the cluster"
     parser.add_argument("--without-keys", action="store_true", help=about)
 
 

@@ -34,15 +34,15 @@ def add_to(commands: Any) -> None:
     actions.add_argument(
         "--plan",
         action="store_true",
-        help="show what is due, with CLUSTER or on a server for all nodes; this is the default",
+        help="list the pending updates (the default); with CLUSTER or on a server, for all nodes",
     )
     actions.add_argument(
         "--now",
         action="store_true",
-        help="do not wait for the window; for all nodes, but on a worker only for that one",
+        help="update all nodes without waiting for the update window; on a worker, only that node",
     )
     parser.set_defaults(only_reads=lambda given: not given.now)
-    parser.add_argument("--json", action="store_true", help="what is due, as JSON")
+    parser.add_argument("--json", action="store_true", help="print the pending updates as JSON")
     about = "with --now: update a node even if a service could start elsewhere without its data"
     parser.add_argument("--force", action="store_true", help=about)
 

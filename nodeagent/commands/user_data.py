@@ -40,9 +40,7 @@ def add_to(commands: Any) -> None:
         run,
         example="nodeagent user-data cluster.yaml",
     )
-    about = (
-        "the role of these machines, whose user-data goes to stdout; left out, a file for each role"
-    )
+    about = "print the user-data for this role (default: write one file for each role)"
     parser.add_argument("--role", type=role_name, choices=("server", "worker"), help=about)
     parser.add_argument(
         "--merge",
@@ -57,12 +55,18 @@ def add_to(commands: Any) -> None:
         type=Path,
         metavar="FILE",
         dest="secrets_file",
-        help="what nodeagent secrets new wrote; servers get all of it, workers no cluster key; "
-        "without --role, secrets.json, which is created if it is missing",
+        help=(
+            "the file created by `nodeagent secrets new`; servers receive all of it, and workers "
+            "do not receive the cluster key (default without --role: secrets.json, which is "
+            "created if it is missing)"
+        ),
     )
     about = "a backup, as a file or URL, from which the new servers restore the cluster"
     parser.add_argument("--restore", metavar="FILE", help=about)
-    about = "a spec without role; left out on a server, the cluster as it is now"
+    about = (
+        "a cluster file (a spec without a role); omit it on a server to use the running "
+        "cluster's settings"
+    )
     parser.add_argument("cluster", type=Path, metavar="CLUSTER.yaml", nargs="?", help=about)
 
 

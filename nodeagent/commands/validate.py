@@ -46,22 +46,25 @@ def add_to(commands: Any) -> None:
         type=Path,
         metavar="FILE",
         nargs="?",
-        help=f"a spec, a cluster file or a cluster's directory; default {paths.SPEC}; - for stdin",
+        help=f"a cluster directory, a cluster file or a spec; - for stdin (default: {paths.SPEC})",
     )
     parser.former_options = (FormerOption("--cluster", "--c", "--cluster-file"),)
     parser.add_argument(
-        "--cluster-file", dest="cluster", action="store_true", help="a cluster file: it has no role"
+        "--cluster-file",
+        dest="cluster",
+        action="store_true",
+        help="check FILE as a cluster file, which has no role",
     )
-    about = "check a list of machines, and print the name, login, address and role of each"
+    about = "check a machine list, and print each machine's name, login, address and role"
     parser.add_argument("--machines", type=Path, metavar="FILE", help=about)
-    about = "with --machines: the machines that become servers, whatever the list says"
+    about = "with --machines: the machines that become servers, overriding the list"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
-    parser.add_argument("--json", action="store_true", help="print what was read, as JSON")
+    parser.add_argument("--json", action="store_true", help="print the parsed result as JSON")
     parser.add_argument(
         "--try",
         action="store_true",
         dest="must_try_files",
-        help="also fetch what it names by URL, and compare the digests",
+        help="also download the files that it refers to, and verify their digests",
     )
     add_command(
         commands,
