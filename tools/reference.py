@@ -46,8 +46,8 @@ def command_row(words: str, parser: Parser) -> str:
 
 
 def keys(section: type = spec.Spec, words: str = "") -> str:
-    """The table of a section's keys, and after it those of the sections in it."""
-    rows = ["| key | what it says | what it may be |", "|---|---|---|"]
+    """Return the table of a section's keys, followed by the tables of its subsections."""
+    rows = ["| Key | Description | Allowed values |", "|---|---|---|"]
     below = []
     for field in dataclasses.fields(section):
         kind, doc = field.metadata["kind"], field.metadata["doc"]
@@ -56,12 +56,12 @@ def keys(section: type = spec.Spec, words: str = "") -> str:
             name = words + field.name
             below.append(f"\n## {name}\n\n{doc[0].upper()}{doc[1:]}.\n\n{keys(kind, f'{name}.')}")
             continue
-        may_be = kind.expected
+        allowed = kind.expected
         if default not in (dataclasses.MISSING, None, ()):
             shown = default if isinstance(default, str) else json.dumps(default)
-            may_be += f"; default `{shown}`"
-        needed = " (needed)" if default is dataclasses.MISSING else ""
-        rows.append(f"| `{field.name}`{needed} | {doc} | {may_be} |")
+            allowed += f"; default `{shown}`"
+        required = " (required)" if default is dataclasses.MISSING else ""
+        rows.append(f"| `{field.name}`{required} | {doc[0].upper()}{doc[1:]}. | {allowed} |")
     return "\n".join((*rows, *below))
 
 

@@ -152,15 +152,21 @@ def spec_key(
 class Agent:
     """Where a new machine gets nodeagent from; if nothing is set, it is baked into the image."""
 
-    url: str | None = spec_key(value_types.LOCATION, "the self-contained file of a release", None)
+    url: str | None = spec_key(
+        value_types.LOCATION, "the location of the release file (.pyz)", None
+    )
     sha256: str | None = spec_key(
         value_types.SHA256,
-        "that file's digest; without it, user-data gets it from the file; without `url`, the "
-        "servers that `join` names are asked for the file",
+        "the release file's SHA-256 digest. If omitted, `user-data` computes it from the "
+        "file. If `url` is omitted, the file is downloaded from the servers in `join`",
         None,
     )
-    package: str | None = spec_key(REQUIREMENT, "a requirement for a package index", None)
-    index: str | None = spec_key(value_types.LOCATION, "a package index other than pip's own", None)
+    package: str | None = spec_key(
+        REQUIREMENT, "the package to install with pip, instead of a release file", None
+    )
+    index: str | None = spec_key(
+        value_types.LOCATION, "the package index to use instead of pip's default", None
+    )
 
 
 COMMAND = value_types.string_matching(r"\s*\S[\s\S]*", "a command for the shell")
@@ -189,12 +195,13 @@ class Volumes:
 
     repository: str | None = spec_key(
         REPOSITORY,
-        "where restic stores them, in a repository for each machine; left out, there are none",
+        "where restic stores the volume backups, in one repository for each machine. If "
+        "omitted, volumes are not backed up",
         None,
     )
     max_pause: str = spec_key(
         PAUSE,
-        "how long a container may be paused for a consistent copy of its volumes",
+        "how long a container may be paused to make a consistent copy of its volumes",
         "15s",
     )
 
@@ -208,23 +215,28 @@ class Volumes:
 class Backups:
     """The backups that the servers take of the cluster."""
 
-    every: str = spec_key(PERIOD, "how often a backup is taken; never: only on request", "1h")
+    every: str = spec_key(
+        PERIOD,
+        "how often a cluster backup is taken. With `never`, backups are taken only on request",
+        "1h",
+    )
     size: str = spec_key(
-        value_types.SIZE, "how much of a node's disk all backups together may use", "1g"
+        value_types.SIZE, "the total disk space that cluster backups may use on each node", "1g"
     )
     before: str | None = spec_key(
         COMMAND,
-        "a shell command that runs on the server before each backup, in an empty directory; the "
-        "files that it leaves there are in the backup",
+        "a shell command that runs on the server before each backup, in an empty directory. "
+        "The files that it leaves there are included in the backup",
         None,
     )
     send: str | None = spec_key(
         COMMAND,
-        "a shell command that copies each backup off the cluster; the backup's path is $1",
+        "a shell command that copies each backup off the cluster. It receives the backup's "
+        "path as `$1`",
         None,
     )
 
-    volumes: Volumes = spec_key(Volumes, "the backups of the services' volumes", Volumes())
+    volumes: Volumes = spec_key(Volumes, "backups of the services' volumes", Volumes())
 
     @property
     def send_command(self) -> str | None:
@@ -269,40 +281,41 @@ class Consul:
     # `container` on a node where systemd runs the program from the image.
     runtime: Literal["container", "binary", "unit"] = spec_key(
         value_types.one_of("container", "binary"),
-        "where Consul's program comes from. container: from the container image `image`; systemd "
-        "runs it directly, except in a classic Swarm, where it runs in a container. binary: from "
-        "the file `archive`",
+        "where the Consul binary comes from. With `container`, it comes from `image`, and "
+        "systemd runs it directly; only in a classic Swarm does it run in a container. With "
+        "`binary`, it comes from `archive`",
         "container",
     )
     image: str = spec_key(
         value_types.IMAGE,
-        "the image with Consul. `bootstrap` and `user-data` write it into each node's spec; a "
-        f"node.yaml that lacks it keeps the image of release 0.1.0, {FIRST_CONSUL_IMAGE}",
+        "the Consul image. `bootstrap` and `user-data` write it into each node's spec. A "
+        f"node.yaml without this key uses `{FIRST_CONSUL_IMAGE}`",
         FIRST_CONSUL_IMAGE,
         documented_default=NEW_CONSUL_IMAGE,
     )
     archive: str | None = spec_key(
         value_types.LOCATION,
-        "instead of the registry: a `docker save` file with the image; for runtime binary, the "
-        "program or the .zip that holds it",
+        "a `docker save` archive of the image, to use instead of the registry. With "
+        "`runtime: binary`, the Consul binary or a .zip file that contains it",
         None,
     )
     sha256: str | None = spec_key(
         value_types.SHA256,
-        "the archive's digest; without `archive`, it comes from a server that has it, or else "
-        "from the registry",
+        "the archive's SHA-256 digest. If `archive` is omitted, the image comes from a "
+        "server that has it, or else from the registry",
         None,
     )
     port_offset: int | None = spec_key(
         value_types.integer(1000, 9999),
-        "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
-        "nodes, from their installation on; with a Consul before 1.14, the image's tag or the "
-        "archive's name must include the version, as consul_1.8.7 does",
+        "a number that is added to all of Consul's ports, for machines on which another "
+        "Consul uses the standard ports. It must be the same on all nodes, and cannot be "
+        "changed after installation. With Consul before 1.14, the image tag or the archive's "
+        "name must include the version, as in consul_1.8.7",
         None,
     )
     certificate_lifetime: str = spec_key(
         DURATION,
-        "how long a server's certificate is valid; renewed at half of it",
+        "how long a server's certificate is valid. It is renewed after half of that time",
         DEFAULT_SERVER_CERTIFICATE_LIFETIME,
     )
 
@@ -323,7 +336,7 @@ class Diagnose:
     """Settings of `nodeagent diagnose` on this node."""
 
     mute: tuple[str, ...] = spec_key(
-        MUTE, "checks to ignore, by id or pattern: their findings are only counted", ()
+        MUTE, "the checks to ignore. Their findings are counted, but not shown", ()
     )
 
 
@@ -336,8 +349,8 @@ class Disk:
 
     keep_free: str = spec_key(
         PERCENTAGE,
-        "when less than this is free, images that services no longer use are removed; "
-        "never: they stay",
+        "if less than this is free, images that services no longer use are removed. With "
+        "`never`, they are kept",
         "20%",
     )
 
@@ -353,8 +366,8 @@ class Dns:
 
     clients: tuple[str, ...] = spec_key(
         value_types.NETWORKS,
-        "networks from which this node answers queries for names in Consul's domain, at port 8600 "
-        "of its cluster address",
+        "the networks that may query this node for names in Consul's domain, on port 8600 of "
+        "its cluster address",
         (),
     )
 
@@ -364,9 +377,9 @@ class Log:
     """The log driver of containers that name none themselves."""
 
     driver: Literal["json-file", "local"] = spec_key(
-        value_types.one_of("json-file", "local"), "the Engine's log-driver", "json-file"
+        value_types.one_of("json-file", "local"), "Docker's `log-driver`", "json-file"
     )
-    max_size: str = spec_key(value_types.SIZE, "size at which a log file is rotated", "10m")
+    max_size: str = spec_key(value_types.SIZE, "the size at which a log file is rotated", "10m")
     max_file: int = spec_key(value_types.integer(2, 1000), "how many rotated files are kept", 10)
 
 
@@ -376,15 +389,17 @@ class Engine:
 
     log: Log | None = spec_key(
         Log,
-        "log driver and rotation; left out, 10 files of 10m, unless `options` has log-driver or "
-        "log-opts, or the Engine's own configuration names a driver",
+        "the log driver and log rotation for containers. If omitted, Docker keeps 10 files "
+        "of 10m each, unless `options` contains `log-driver` or `log-opts`, or Docker's own "
+        "configuration sets a driver",
         None,
     )
     options: Mapping[str, Any] | None = spec_key(
         value_types.OPTIONS,
-        "further keys of daemon.json, as YAML or pasted as JSON. data-root and storage-driver are "
-        "set only on an Engine that holds no data or has these values, and are never removed. "
-        "These are refused, unless they have the Engine's default value: "
+        "additional keys for daemon.json, as YAML or pasted as JSON. `data-root` and "
+        "`storage-driver` are set only if Docker has no data yet or already uses these "
+        "values, and they are never removed. The following keys are rejected unless they "
+        "have Docker's default value: "
         f"{', '.join(engine_options.FORBIDDEN_OPTIONS)}",
         None,
     )
@@ -396,12 +411,13 @@ class Kernel:
 
     memory_accounting: bool = spec_key(
         value_types.BOOLEAN,
-        "enable accounting of containers' memory and swap; false: leave that alone",
+        "whether to enable memory and swap accounting for containers. With `false`, the "
+        "kernel's setting is left unchanged",
         True,
     )
     reboot: Literal["once", "never"] = spec_key(
         value_types.one_of("once", "never"),
-        "whether this machine may be rebooted, once, if the kernel needs it",
+        "whether this machine may be rebooted once, if a kernel setting requires it",
         "once",
     )
 
@@ -419,14 +435,14 @@ class Network:
 
     encryption: Literal["wireguard", "off"] | None = spec_key(
         ENCRYPTION,
-        "wireguard: they are encrypted; left out, they are not, but `bootstrap` turns it on for "
-        "public addresses",
+        "with `wireguard`, overlay traffic between the nodes is encrypted. It is off if "
+        "omitted, but `bootstrap` turns it on for clusters on public addresses",
         None,
     )
     fit_mtu: bool = spec_key(
         value_types.BOOLEAN,
-        "make the MTU of overlay networks smaller by WireGuard's 60 bytes; in a running cluster, "
-        "a change restarts Docker",
+        "whether to reduce the MTU of overlay networks by WireGuard's overhead of 60 bytes. "
+        "Changing this in a running cluster restarts Docker",
         False,
     )
 
@@ -475,17 +491,19 @@ class Ports:
 
     public: tuple[str, ...] | None = spec_key(
         PORTS,
-        "the ports that everybody reaches; all others answer only the cluster's machines and "
-        "`networks`; left out, everybody reaches all",
+        "the published ports that anyone can reach. All other published ports accept "
+        "connections only from the cluster's machines and from `networks`. If omitted, all "
+        "published ports are public",
         None,
     )
     networks: tuple[str, ...] = spec_key(
-        value_types.ANY_NETWORKS, "further networks whose machines reach all of them", ()
+        value_types.ANY_NETWORKS, "additional networks that can reach all published ports", ()
     )
     cluster: Literal["open", "closed"] | None = spec_key(
         value_types.one_of("open", "closed"),
-        "the ports of Consul, the Swarm and the agent; closed: they answer only the cluster's "
-        "nodes; left out, they are open, but `bootstrap` closes them on public addresses",
+        "access to the ports of Consul, the Swarm and the agent. With `closed`, only the "
+        "cluster's nodes can reach them. They are open if omitted, but `bootstrap` closes "
+        "them for clusters on public addresses",
         None,
     )
 
@@ -507,13 +525,15 @@ class Reaper:
 
     after: str = spec_key(
         GRACE,
-        "how long it must have been gone without interruption; never: it stays",
+        "how long a node must be unreachable without interruption before it is removed. With "
+        "`never`, it stays in the cluster",
         "24h",
     )
     evidence: str | None = spec_key(
         PROGRAM,
-        "a program on the servers that is run with the node's name, and exits 0 when the provider "
-        "says that the machine is gone; without it, the provider is not asked",
+        "a program on the servers that asks your provider about a machine. It is run with "
+        "the node's name, and must exit with 0 if the machine no longer exists. If omitted, "
+        "the provider is not asked",
         None,
     )
 
@@ -541,17 +561,23 @@ TIME = value_types.string_matching(
 class Restore:
     """The backup from which new servers restore the cluster; running servers ignore it."""
 
-    archive: str | None = spec_key(value_types.LOCATION, "the backup's file", None)
+    archive: str | None = spec_key(value_types.LOCATION, "the location of the cluster backup", None)
     sha256: str | None = spec_key(
         value_types.SHA256,
-        "its digest, which user-data adds; without `archive`, it comes from a server that has it",
+        "the backup's SHA-256 digest, which `user-data` adds. If `archive` is omitted, the "
+        "backup comes from a server that has it",
         None,
     )
     at: str | None = spec_key(
-        TIME, "the volumes come from their last backups up to this time: `restore --at`", None
+        TIME,
+        "restore the volumes from their latest backups up to this time, like `restore --at`",
+        None,
     )
     sources: tuple[str, ...] = spec_key(
-        SOURCES, "whose backups of a volume are meant, where several have it: `restore --from`", ()
+        SOURCES,
+        "the nodes or repositories to restore from if several have backups of the same "
+        "volume, like `restore --from`",
+        (),
     )
 
 
@@ -561,15 +587,18 @@ class Swarm:
 
     mode: Literal["auto", "classic", "native"] = spec_key(
         value_types.ValueType("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
-        "the Engine's own Swarm, or classic Swarm in containers; auto: classic on an Engine of "
-        "20.10 that can keep its networks in Consul, else native",
+        "`native` is Docker's built-in Swarm mode, and `classic` is classic Swarm in "
+        "containers. `auto` selects classic on a Docker Engine 20.10 that can store its "
+        "networks in Consul, and otherwise native",
         "auto",
     )
-    image: str = spec_key(value_types.IMAGE, "classic Swarm's image", "swarm:1.2.9")
+    image: str = spec_key(value_types.IMAGE, "the image of classic Swarm", "swarm:1.2.9")
     archive: str | None = spec_key(
-        value_types.LOCATION, "instead of the registry: a `docker save` file with that image", None
+        value_types.LOCATION,
+        "a `docker save` archive of that image, to use instead of the registry",
+        None,
     )
-    sha256: str | None = spec_key(value_types.SHA256, "the archive's digest", None)
+    sha256: str | None = spec_key(value_types.SHA256, "the archive's SHA-256 digest", None)
 
 
 UPDATE_CATEGORY = value_types.string_matching(
@@ -595,20 +624,21 @@ class Updates:
 
     window: str | None = spec_key(
         WINDOW,
-        "when the update of a node may begin; never: only on request, with "
-        "`nodeagent update --now`",
+        "when a node may begin an update. With `never`, nodes are updated only on request, "
+        "with `nodeagent update --now`",
         None,
     )
     packages: tuple[str, ...] = spec_key(
         UPDATES,
-        "which updates: security (the distribution's security updates), engine (the Engine's and "
-        "containerd's packages), consul (its image, pulled again), nodeagent (the newest release "
-        "on any server)",
+        "what to update: `security` (the distribution's security updates), `engine` (the "
+        "Docker Engine and containerd packages), `consul` (its image is pulled again) and "
+        "`nodeagent` (the newest release on any server)",
         ("security",),
     )
     engine: int | None = spec_key(
         value_types.integer(20, 999),
-        "the major version to update the Engine to, such as 29; without it, the installed one",
+        "the major version of Docker to update to, such as 29. If omitted, Docker stays on "
+        "the installed major version",
         None,
     )
     reboot: Literal["needed", "never"] = spec_key(
@@ -627,68 +657,80 @@ class Cluster:
 
     cluster: str = spec_key(NAME, "the cluster's name")
     servers: int = spec_key(
-        value_types.integer(1, MAX_SERVERS), "how many servers there are; a majority is the quorum"
+        value_types.integer(1, MAX_SERVERS),
+        "the number of servers; a majority of them forms the quorum",
     )
-    address: str = spec_key(ADDRESS, "this node's cluster address")
+    address: str = spec_key(ADDRESS, "the rule that selects this node's cluster address")
     join: tuple[str, ...] = spec_key(
         JOIN,
-        "where the servers are: addresses, DNS names (SRV or A), or Consul cloud auto-join strings",
+        "how to find the servers: addresses, DNS names (SRV or A), or Consul cloud auto-join "
+        "strings",
         (),
     )
-    domain: str = spec_key(DOMAIN, "Consul's DNS domain", "consul")
-    datacenter: str = spec_key(DATACENTER, "Consul's datacenter", "dc1")
+    domain: str = spec_key(
+        DOMAIN,
+        "the DNS domain of Consul's names. It cannot be changed later. Do not use your "
+        "website's domain, since its lookups would go to Consul",
+        "consul",
+    )
+    datacenter: str = spec_key(DATACENTER, "the name of Consul's datacenter", "dc1")
     security: Literal["off"] | None = spec_key(
         OFF,
-        "left out, Consul is encrypted and authenticated with the keys of secrets.json; off: it "
-        "is neither",
+        "if omitted, Consul uses encryption and authentication with the keys in "
+        "secrets.json. `off` disables both",
         None,
     )
-    consul: Consul = spec_key(Consul, "where Consul comes from and how it runs", Consul())
-    swarm: Swarm = spec_key(Swarm, "which of the two kinds of Swarm", Swarm())
-    engine: Engine = spec_key(Engine, "options of your Docker Engine", Engine())
-    kernel: Kernel = spec_key(Kernel, "settings of the kernel", Kernel())
+    consul: Consul = spec_key(Consul, "how Consul is installed and run", Consul())
+    swarm: Swarm = spec_key(Swarm, "whether the cluster uses Swarm mode or classic Swarm", Swarm())
+    engine: Engine = spec_key(Engine, "options of the Docker Engine", Engine())
+    kernel: Kernel = spec_key(Kernel, "kernel settings", Kernel())
     services: Literal["off"] | None = spec_key(
         OFF,
-        "left out, containers that publish a port are services in Consul; off: they are not",
+        "if omitted, containers that publish a port are registered as services in Consul. "
+        "`off` disables this",
         None,
     )
-    dns: Dns = spec_key(Dns, "who outside the cluster can resolve its names", Dns())
-    ports: Ports = spec_key(Ports, "who reaches published ports, and the cluster's own", Ports())
-    network: Network = spec_key(Network, "the containers' traffic between the nodes", Network())
+    dns: Dns = spec_key(Dns, "DNS for clients outside the cluster", Dns())
+    ports: Ports = spec_key(
+        Ports, "firewall rules for published ports and for the cluster's own ports", Ports()
+    )
+    network: Network = spec_key(Network, "container traffic between the nodes", Network())
     machine: Literal["permanent", "disposable"] = spec_key(
         value_types.one_of("permanent", "disposable"),
-        "the kind of worker; permanent: it is expected to come back; disposable: one of a group "
-        "that grows and shrinks, and is removed when it is gone. Servers are permanent",
+        "the kind of worker. A `permanent` worker is expected to come back after an outage. "
+        "A `disposable` worker belongs to an autoscaling group, and is removed when it "
+        "disappears. Servers are always permanent",
         "permanent",
     )
     labels: Mapping[str, str] | None = spec_key(LABELS, "this node's labels in the Swarm", None)
     worker_labels: tuple[str, ...] = spec_key(
         ALLOWED_LABELS,
-        "on servers: the labels that workers may give themselves, with `:on:NODE` only that "
-        "one; a cluster file without it means its `labels`",
+        "on servers: the labels that workers may assign to themselves. Append `:on:NODE` to "
+        "allow a label on that node only. In a cluster file, it defaults to the file's "
+        "`labels`",
         (),
     )
     balance: bool = spec_key(
         value_types.BOOLEAN,
-        "on servers: rebalance the tasks of services when nodes join or return",
+        "on servers: whether to rebalance service tasks when nodes join or return",
         False,
     )
-    disk: Disk = spec_key(Disk, "free space on the Engine's disk", Disk())
-    diagnose: Diagnose = spec_key(Diagnose, "settings of nodeagent diagnose", Diagnose())
-    reaper: Reaper = spec_key(Reaper, "when a machine is taken out of the cluster", Reaper())
-    updates: Updates = spec_key(Updates, "what the cluster updates by itself, and when", Updates())
-    backups: Backups = spec_key(Backups, "the cluster's backups", Backups())
+    disk: Disk = spec_key(Disk, "free space on Docker's disk", Disk())
+    diagnose: Diagnose = spec_key(Diagnose, "settings for `nodeagent diagnose`", Diagnose())
+    reaper: Reaper = spec_key(Reaper, "automatic removal of nodes that no longer exist", Reaper())
+    updates: Updates = spec_key(Updates, "automatic rolling updates", Updates())
+    backups: Backups = spec_key(Backups, "cluster backups, which the servers take", Backups())
     restore: Restore = spec_key(
         Restore, "the backup that a new cluster is restored from", Restore()
     )
     rehearsal: bool = spec_key(
         value_types.BOOLEAN,
-        "`restore --rehearse` sets it: this cluster contacts no node of the one that it is "
-        "restored from, takes no backups, and only reads the storage",
+        "set by `restore --rehearse`. Such a cluster contacts no node of the original "
+        "cluster, takes no backups, and only reads from the backup storage",
         False,
     )
     agent: Agent = spec_key(
-        Agent, "how new machines get nodeagent (used by user-data only)", Agent()
+        Agent, "how new machines install nodeagent. Only `user-data` uses this section", Agent()
     )
 
     @property

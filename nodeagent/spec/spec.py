@@ -47,7 +47,8 @@ class Spec(Cluster):
     """The desired state of one node (`node.yaml`): the cluster's settings, and the node's role."""
 
     role: Role = spec_key(
-        value_types.ROLE, "what this node is; manager means server; a cluster file has none"
+        value_types.ROLE,
+        "this node's role; `manager` is accepted for `server`. A cluster file has no role",
     )
 
     def with_consul_under_systemd(self) -> Spec:
