@@ -1,45 +1,113 @@
-"""docs/spec.md and docs/commands.md: what stands below MARK is made from the program itself."""
+"""Generates the parts of docs/spec.md and docs/commands.md between BEGIN and END."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from nodeagent.commands.command_table import GROUPS, INTERNAL_COMMANDS
+from nodeagent.commands.command_table import COMMANDS, GROUPS, INTERNAL_COMMANDS, PUBLIC_COMMANDS
 from nodeagent.commands.parser import Parser, make_parser
 from nodeagent.spec import spec
 
 DOCS = Path(__file__).parents[1] / "docs"
-MARK = "<!-- The rest is made from the program by `make reference`. -->\n"
+BEGIN = "<!-- Generated from the program by `make reference`. Do not edit. -->\n"
+END = "<!-- End of the generated part. -->\n"
+
+COMPUTER = "On your computer only, over SSH"
+BOTH = "On your computer or on a node"
+NODE = "On a node only, or on a machine that is to become a node or an image"
+ANYWHERE = "Anywhere, with local files"
+#: The commands whose place does not follow from their arguments or from the command table.
+SPECIAL_PLACES = {
+    "bootstrap": COMPUTER,
+    "adopt": BOTH,
+    "move": BOTH,
+    "user-data": ANYWHERE,
+    "secrets new": ANYWHERE,
+}
+PLACES_NOTE = (
+    "Most commands need root on a node. `user-data` works anywhere if you give it a cluster "
+    "file, and `backup FILE --secrets FILE` works anywhere too."
+)
+SAFETY_OPTIONS = {
+    "--plan": "Show what would be done, without changing anything.",
+    "--yes": "Do not ask for confirmation. Without it, these commands ask on a terminal "
+    "before a disruptive or irreversible change.",
+}
 
 
 def parsers(parser: Parser | None = None, words: str = "") -> Iterator[tuple[str, Parser]]:
-    """Every command with its parser: `secrets`, `secrets new`, …"""
+    """Yield every command with its parser: `secrets`, `secrets new`, …"""
     for name, command_parser in (parser or make_parser()).command_parsers().items():
         yield words + name, command_parser
         yield from parsers(command_parser, f"{words}{name} ")
 
 
-def commands() -> str:
-    """A table for each group of `nodeagent help --all`, and the names of the internal commands."""
+def public_parsers(names: Iterable[str]) -> dict[str, Parser]:
+    """Return the parsers of these commands, or of their subcommands if they have any."""
     command_parsers = make_parser().command_parsers()
+    found: dict[str, Parser] = {}
+    for name in names:
+        parser = command_parsers[name]
+        found |= dict(parsers(parser, f"{name} ")) or {name: parser}
+    return found
+
+
+def commands() -> str:
+    return "\n\n".join((all_commands(), places(), previews_and_confirmations()))
+
+
+def all_commands() -> str:
+    """Return a table for each group of `nodeagent help --all`, and the internal commands."""
     sections = ["## All commands"]
-    for title, commands in GROUPS.items():
-        rows = ["| command | what it does, with an example |", "|---|---|"]
-        for name in commands:
-            subcommands = dict(parsers(command_parsers[name], f"{name} "))
-            shown_commands = subcommands or {name: command_parsers[name]}
-            rows += [command_row(words, parser) for words, parser in shown_commands.items()]
+    for title, group in GROUPS.items():
+        rows = ["| Command | Description and example |", "|---|---|"]
+        rows += [command_row(words, parser) for words, parser in public_parsers(group).items()]
         sections += [f"### {title.capitalize()}", "\n".join(rows)]
-    internal_names = ", ".join(f"`{name}`" for name in INTERNAL_COMMANDS)
-    sections += ["### Internal commands", f"Only the agent and systemd run {internal_names}."]
-    return "\n\n".join(sections)
+    internal = f"These commands are run by nodeagent and systemd: {listed(INTERNAL_COMMANDS)}."
+    return "\n\n".join((*sections, "### Internal commands", internal))
+
+
+def place(words: str, parser: Parser) -> str:
+    """Return where a command runs."""
+    command = COMMANDS[words.split()[0]]
+    if words in SPECIAL_PLACES:
+        return SPECIAL_PLACES[words]
+    if command.takes_cluster:
+        return BOTH
+    if any(action.metavar == "CLUSTER" and action.required for action in parser._actions):
+        return COMPUTER
+    return NODE if command.with_cluster == "refused" else ANYWHERE
+
+
+def places() -> str:
+    all_parsers = public_parsers(PUBLIC_COMMANDS)
+    rows = ["| Where | Commands |", "|---|---|"]
+    for where in (COMPUTER, BOTH, NODE, ANYWHERE):
+        names = [words for words, parser in all_parsers.items() if place(words, parser) == where]
+        rows.append(f"| {where} | {listed(names)} |")
+    return "\n".join(("## Where each command runs", "", *rows, "", PLACES_NOTE))
+
+
+def previews_and_confirmations() -> str:
+    all_parsers = public_parsers(PUBLIC_COMMANDS)
+    rows = ["| Option | Meaning | Commands |", "|---|---|---|"]
+    for option, meaning in SAFETY_OPTIONS.items():
+        names = [
+            words for words, each in all_parsers.items() if option in each._option_string_actions
+        ]
+        rows.append(f"| `{option}` | {meaning} | {listed(names)} |")
+    return "\n".join(("## Dry runs and confirmations", "", *rows))
+
+
+def listed(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def command_row(words: str, parser: Parser) -> str:
-    """A command's row, with the first paragraph of its description."""
+    """Return a command's row, with the first paragraph of its description."""
     description = " ".join(f"{parser.description}".partition("\n\n")[0].split())
     example = f"{parser.epilog}".removeprefix("example: ")
     return f"| `{words}` | {description} <br>`{example}` |"
@@ -69,9 +137,10 @@ PAGES: Mapping[str, Callable[[], str]] = {"commands.md": commands, "spec.md": ke
 
 
 def page(name: str) -> str:
-    """The whole page: its own words, then what is made."""
-    words, mark, _ = (DOCS / name).read_text("utf-8").partition(MARK)
-    return f"{words}{mark}\n{PAGES[name]()}\n"
+    """Return the whole page: its handwritten text, with the generated part brought up to date."""
+    before, _, rest = (DOCS / name).read_text("utf-8").partition(BEGIN)
+    _, _, after = rest.partition(END)
+    return f"{before}{BEGIN}\n{PAGES[name]()}\n\n{END}{after}"
 
 
 if __name__ == "__main__":

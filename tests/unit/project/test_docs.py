@@ -212,3 +212,24 @@ def test_calls_of_printed_are_found() -> None:
 def test_what_the_lab_types_stands_once(page: str, words: str, replaced: tuple[str, ...]) -> None:
     """The lab would tell only after hours that a page has lost it."""
     assert words in pages.printed(page, words, {old: old for old in replaced})
+
+
+@pytest.mark.parametrize(
+    ("label", "listed", "not_listed"),
+    [
+        ("On your computer only", {"ssh", "exec", "reboot", "bootstrap"}, {"status"}),
+        ("On your computer or on a node", {"restore", "recover", "move", "pause"}, {"ssh"}),
+        ("On a node only", {"apply", "reset"}, {"user-data", "restore"}),
+        ("`--plan`", {"move", "reboot", "restore"}, {"drain"}),
+        ("`--yes`", {"remove", "reboot", "secrets forget"}, {"push"}),
+    ],
+)
+def test_the_reference_lists_the_commands_by_place_and_option(
+    label: str, listed: set[str], not_listed: set[str]
+) -> None:
+    [row] = [
+        line for line in PAGES["docs/commands.md"].splitlines() if line.startswith(f"| {label}")
+    ]
+    commands = set(re.findall("`([^`]+)`", row))
+    assert listed <= commands
+    assert not not_listed & commands
