@@ -35,8 +35,8 @@ Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "dem
 _ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
 _ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
 MIN_REDUNDANT_SERVERS = 3  # with fewer, every restart loses the quorum, so waiting does not help
-FORCE_ADVICE = "To go on regardless, add --force."
-UNEVEN_ADVICE = "no placement can help until each of its nodes has equally many tasks"
+FORCE_ADVICE = "To continue anyway, add --force."
+UNEVEN_ADVICE = "no placement can help until each of its nodes has the same number of tasks"
 _MAX_SERVICES = 5  # in one sentence
 _COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
@@ -218,7 +218,7 @@ def data_objection(local_data: Sequence[LocalData]) -> Objection | None:
         return None
     places = [f"{each.service} has data on {each.node}" for each in local_data[:_MAX_SERVICES]]
     if len(local_data) > _MAX_SERVICES:
-        places.append(f"so have {len(local_data) - _MAX_SERVICES} more")
+        places.append(f"so do {len(local_data) - _MAX_SERVICES} more")
     subject = "it" if len(local_data) == 1 else "each"
     message = (
         f"{', '.join(places)}, and the Swarm could start {subject} elsewhere without that data"

@@ -21,8 +21,8 @@ Risk = Literal[
 ]
 #: The risks, the worst first, with the line that is printed below such a fix.
 RISK_SENTENCES: dict[Risk, str] = {
-    "loses-data": "this deletes something for good",
-    "unknown": "read this first: what it risks is not known",
+    "loses-data": "this deletes something permanently",
+    "unknown": "read this first: its risk is not known",
     "stops": "this stops something",
     "restarts": "this restarts something",
     "safe": "",

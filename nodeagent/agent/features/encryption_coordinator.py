@@ -230,8 +230,8 @@ def wait_for_nodes(
             last_text, since_s = text, waited_s
         if advice and waited_s - since_s > FIREWALL_TIMEOUT_S:
             raise RefusedError(
-                f"{text}, so nothing is switched. {advice[0].upper()}{advice[1:]}; they then go on "
-                "by themselves"
+                f"{text}, so nothing is switched. {advice[0].upper()}{advice[1:]}; the nodes then "
+                "continue automatically"
             )
         if waited_s - since_s > SWITCH_TIMEOUT_S or waited_s > 3 * SWITCH_TIMEOUT_S:
-            raise RefusedError(f"{failure}: {text}. The nodes go on once that is corrected")
+            raise RefusedError(f"{failure}: {text}. The nodes continue once that is fixed")

@@ -135,7 +135,7 @@ def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     elif summary.error:
         yield f"the backups fail ({summary.error})"
     elif is_backup_overdue(summary, now):
-        yield "the cluster's backup is overdue"
+        yield "the cluster backup is overdue"
     if spec.backups.volumes.repository:
         yield from _volume_problems(spec, host)
 

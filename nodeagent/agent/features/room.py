@@ -357,7 +357,7 @@ def _summary(
     free = f"{percent}% of the disk of {store.directory} is free"
     wanted = spec.disk.keep_free
     if not spec.disk.free_share:
-        return f"{free}; all images stay, because disk.keep_free is {wanted}"
+        return f"{free}; all images are kept, because disk.keep_free is {wanted}"
     if _shortfall_bytes(spec, store) <= 0:
         if not unused:
             return f"{free}; there is no unused image to remove if that falls below {wanted}"
@@ -367,7 +367,10 @@ def _summary(
         return (
             f"only {free}; no server has said yet whether a service needs {_format_names(unused)}"
         )
-    return f"only {free}, and no image can go: each is in use, or not known to be the Swarm's"
+    return (
+        f"only {free}, and no image can be removed: each is in use, or not known to have been "
+        "pulled by the Swarm"
+    )
 
 
 def _format_names(images: Sequence[StoredImage]) -> str:

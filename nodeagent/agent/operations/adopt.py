@@ -122,17 +122,17 @@ def adoption_record(spec: Spec, host: Host) -> Adoption:
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
         state = info.swarm.state if info else "not running"
-        raise RefusedError(f"this Engine is {state}, and no member of a Swarm: nodeagent install")
+        raise RefusedError(f"this Engine is not in a Swarm (it is {state}): use nodeagent install")
     role = "server" if info.swarm.is_manager else "worker"
     if spec.role != role:
         raise RefusedError(f"by its role in the Swarm, this node needs a spec with `role: {role}`")
     if spec.swarm.mode == "classic":
-        raise RefusedError("this Swarm is the Engine's own: take swarm.mode out of the spec")
+        raise RefusedError("this is a native Swarm: remove swarm.mode from the spec")
     existing = Adoption.read(host.files)
     if existing is not None:
         return existing
     if host.files.exists(paths.SWARM_MODE):
-        raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
+        raise RefusedError("this machine is already a node of a nodeagent cluster")
     address = node_address(node_spec.with_address(spec, host), host)
     offset = (spec.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
     ports = {"127.0.0.1": port_numbers.CONSUL_HTTP_PORT, address: port_numbers.CONSUL_GOSSIP_PORT}
@@ -167,7 +167,7 @@ def switch_options(
     files = drainer.host.files
     adoption = Adoption.read(files)
     if adoption is None:
-        raise RefusedError("this node was not adopted: it has all that its spec says")
+        raise RefusedError("this node was not adopted, so it already uses the options in its spec")
     if adoption.is_as_found != is_as_found:
         _drain(drainer, say)
         files.write(paths.ADOPTED, replace(adoption, is_as_found=is_as_found).dump(), 0o600)
@@ -202,9 +202,9 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
             drainer.cancel_request()
         if objection := data_objection(answer.local_data):
             raise RefusedError(
-                objection.describe("To go on regardless, first: nodeagent drain --force")
+                objection.describe("To continue anyway, first run: nodeagent drain --force")
             )
-        raise RefusedError(f"{answer.message}; correct that, or first: nodeagent drain --force")
+        raise RefusedError(f"{answer.message}; fix that, or first run: nodeagent drain --force")
 
 
 def release(spec: Spec, host: Host) -> None:

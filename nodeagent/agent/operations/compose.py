@@ -47,7 +47,7 @@ def _get_from_system_engine(probes: Probes, request: str) -> Any:
     try:
         answer = probes.get(url, timeout_s=TIMEOUT_S)
     except HostError as error:
-        hint = "a node whose Consul is a program has none; else: sudo nodeagent diagnose"
+        hint = "there is none if Consul runs as a binary; otherwise run sudo nodeagent diagnose"
         raise HostError("ask", "the System Engine", error.cause, hint) from error
     if answer.status != 200:
         raise HostError("ask", "the System Engine", f"{answer.status} {answer.body}")

@@ -98,7 +98,9 @@ def _any_address(host: Host) -> str:
         address = interface.address.partition("/")[0]
         if not address.startswith("127."):
             return address
-    raise RefusedError("this machine has no IPv4 address but the loopback's: connect it first")
+    raise RefusedError(
+        "this machine has only a loopback IPv4 address: connect it to a network first"
+    )
 
 
 def _diff_consul_program(spec: NodeSpec, state: ConsulState) -> Plan:
@@ -197,14 +199,14 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.METRICS,
             paths.CLOUD_INIT_SCRIPT,
         ),
-        "Consul admits one node per id, and a clone's would stop this one's": (
+        "clones would have this node's Consul id, which must be unique": (
             paths.CONSUL_CONFIG.parent,
             paths.CONSUL_DATA,
             paths.CONSUL_TOKENS,
             paths.VOTER_NAMES,
             paths.SYSTEM_CONTAINERS / "*",
         ),
-        "a Swarm identifies its Engines by it, and would take two for one": (
+        "a Swarm identifies its Engines by it, and could not tell clones apart": (
             data_root / "swarm/*",
             data_root / "engine-id",
             paths.SYSTEM_CONTAINERS.parent / "engine-id",
@@ -347,7 +349,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
         apply(leftover, host)
     apply(RunBestEffort("sync"), host)  # or fstrim would miss the blocks that were just freed
     apply(RunBestEffort("systemctl start fstrim.service"), host)  # does nothing in a container
-    print("sealed: power it off and make the image; if it boots before, seal it again")
+    print("sealed: power it off and make the image; if it boots before that, seal it again")
 
 
 def _refuse_losses(host: Host) -> None:
@@ -356,7 +358,7 @@ def _refuse_losses(host: Host) -> None:
     if not host.files.exists(paths.IDENTITY):  # else `nodeagent leave` leaves the Swarm, too
         swarm_state = swarm_mode.data_root(host) / swarm_mode.SWARM_STATE
         if host.files.exists(swarm_state):
-            losses.append("this Engine is in a Swarm, which would count on it: docker swarm leave")
+            losses.append("this Engine is still in a Swarm: docker swarm leave")
     if losses:
         reasons = "; ".join(losses)
         raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent seal --force")

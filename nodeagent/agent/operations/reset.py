@@ -173,10 +173,10 @@ def _confirm_losses(needed_options: set[str], request: ResetRequest) -> None:
     is_given = {"--force": request.force, "--drop-secrets": request.drop_secrets}
     if not needed_options or not all(is_given[option] for option in needed_options):
         return
-    lost = "this node's data of the cluster, and its backups"
+    lost = "this node's cluster data and backups"
     if "--drop-secrets" in needed_options:
         lost += f", and {paths.SECRETS}, which may be the last copy of the cluster's key"
-    confirm(f"This deletes {lost}. Go on?", is_confirmed=request.is_confirmed)
+    confirm(f"This deletes {lost}. Continue?", is_confirmed=request.is_confirmed)
 
 
 def losses(host: Host) -> dict[str, str]:
@@ -187,11 +187,11 @@ def losses(host: Host) -> dict[str, str]:
     """
     options = {}
     if host.files.exists(paths.IDENTITY) and not is_adopted(host):
-        reason = "this node is in its cluster, which would still count on it: nodeagent leave"
+        reason = "this node is still a member of its cluster: nodeagent leave"
         options[reason] = "--force"
     if host.files.names(paths.RECOVERY_COPIES):
         reason = (
-            f"{paths.RECOVERY_COPIES} has what recover kept, perhaps the last copy: move it away"
+            f"{paths.RECOVERY_COPIES} may be the last copy of the data that recover saved: move it"
         )
         options[reason] = "--force"
     secrets_text = host.files.read(paths.SECRETS) or ""

@@ -225,7 +225,7 @@ class Rotation:
             applied = entries.get(keys.applied_secrets(node), ABSENT)
             if not is_alive.get(node):
                 if include_absent:
-                    pending_nodes.append(f"{node} (which is away)")
+                    pending_nodes.append(f"{node} (which is down)")
             elif applied.value != str(serial):
                 pending_nodes.append(node)
         return pending_nodes

@@ -64,8 +64,8 @@ def _next_action(spec: NodeSpec, state: coordinator.RollingUpdateState) -> NextA
         message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"
         return NextAction(message, UPDATE_NOW_COMMAND)
     if slot.node:
-        return NextAction(f"{slot.node} is updated now")
+        return NextAction(f"{slot.node} is being updated")
     if not any(report.due for report in state.reports.values()):
-        return NextAction("nothing is to be done")
-    message = f"one node after another, window: {spec.updates.window} (UTC); to begin now:"
+        return NextAction("there is nothing to do")
+    message = f"nodes are updated one at a time, window: {spec.updates.window} (UTC); to start now:"
     return NextAction(message, UPDATE_NOW_COMMAND)

@@ -34,13 +34,13 @@ def running_cluster(host: Host) -> Cluster:
     """
     node = _own_spec(host)
     if node is None or not node.is_server:
-        raise UsageError("only a server can do that: run it on one, or name a cluster file")
+        raise UsageError("this machine is not a server: run this on one, or pass a cluster file")
     recorded_digest = host.files.read(paths.RELEASE_DIGEST) or ""
     digest = recorded_digest.strip()
     if not digest or not host.files.exists(paths.release(digest)):
         raise UsageError(
-            "this server has no file of its release to give: run `python3 nodeagent-….pyz install` "
-            "here once with that file, or name a cluster file"
+            "this server has no release file to serve to new machines: run "
+            "`python3 nodeagent-….pyz install` here once with that file, or pass a cluster file"
         )
 
     # A node's spec is a superset of the cluster file.

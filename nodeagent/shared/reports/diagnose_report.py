@@ -54,7 +54,7 @@ COLOURS = {
 
 # What the report says about checks without a finding of their own, by status; {} is the reason.
 STATUS_TEMPLATES: Mapping[Status, str] = {
-    "converging": "not ready yet, which should end by itself",
+    "converging": "not ready yet, which should be temporary",
     "explained": "follows from {}",
     "skipped": "not checked until {} passes",
     "muted": "{}",
@@ -117,7 +117,7 @@ def headline(verdict: Verdict) -> str:
     counts = f"{label} {checks}, {warnings}"
     unknown = verdict.count("unknown")
     if unknown:
-        counts += f", {unknown} could not be made"
+        counts += f", {unknown} could not be run"
     return counts
 
 
@@ -127,7 +127,7 @@ def awaited(verdict: Verdict) -> str:
         return verdict.waits_for
     for result in verdict.results:
         if result.status == "converging" and result.finding is not None:
-            return f"a fault that may end by itself: {result.finding.cause}"
+            return f"a fault that may be temporary: {result.finding.cause}"
     return "what it needs"
 
 
@@ -169,7 +169,7 @@ def as_text(
     unknown = verdict.count("unknown")
     summary = f"{checks} in {took_s:.1f} s"
     if unknown:
-        summary += f", of which {unknown} could not be made"
+        summary += f", of which {unknown} could not be run"
     if is_all or verdict.outcome != "fail":
         lines += _other_status_lines(verdict, terminal, is_all=is_all)
     elif others := verdict.count("explained", "skipped"):
@@ -481,7 +481,7 @@ def _hint(services: ServiceList, word: str) -> str:
     nearest = without_stack or difflib.get_close_matches(word, names, n=1)
     if nearest:
         return f"did you mean {nearest[0]}?"
-    return "docker service ls names all; for a cluster, name the directory that bootstrap has made"
+    return "docker service ls lists them; for a cluster, pass the directory that bootstrap created"
 
 
 def select_results(verdict: Verdict, names: frozenset[str]) -> list[Result]:

@@ -39,14 +39,14 @@ def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
         against = {
             "well": f"since it was last seen healthy, {format_time(node['since'])}",
             "time": f"since {format_time(node['since'])}",
-            "sibling": f"against {node['sibling']}, which is healthy",
+            "sibling": f"compared with {node['sibling']}, which is healthy",
             "told": "in its last snapshots",
         }
         if position:
             yield ""
         yield f"{node['node']}: {count_text} {against[node['compared_with']]}"
         if node["left_out"]:
-            yield f"  {node['left_out']} older ones: there, nodeagent changes --since 6w"
+            yield f"  {node['left_out']} older changes; on that node: nodeagent changes --since 6w"
         for row in node["changes"]:
             when = time.strftime("%b %d %H:%M", time.gmtime(row["at"])) if row["at"] else ""
             yield f"  {when:{TIME_COLUMNS - 2}}{row['sentence']}"

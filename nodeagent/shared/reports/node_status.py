@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SCHEMA_VERSION = 1  # of the JSON of `status`, `status --cluster` and `plan`
 NEVER_RAN = "nodeagent has not run since this machine booted"
 START = (
-    "sudo systemctl start nodeagent, where it is installed; else sudo nodeagent install "
+    "if it is installed, run sudo systemctl start nodeagent; otherwise run sudo nodeagent install "
     "--spec FILE --secrets FILE"
 )
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
@@ -176,7 +176,7 @@ def _step_lines(head: str, step: Step, time: str, columns: int, fix_columns: int
 
 def pause_notice(paused: str) -> str:
     """Return the prominent notice that a paused node shows."""
-    return f"NOTHING IS CHANGED HERE: {paused}; sudo nodeagent resume"
+    return f"NO CHANGES ARE APPLIED: {paused}; to end the pause: sudo nodeagent resume"
 
 
 def status_line(status: Status | None) -> str:

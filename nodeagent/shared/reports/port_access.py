@@ -14,5 +14,5 @@ def describe_access(ports: Ports) -> str:
         return OPEN_MESSAGE
     others = " and ".join(("the cluster", *ports.networks))
     if not ports.public:
-        return f"what containers publish is open only to {others}"
+        return f"published ports are open only to {others}"
     return f"published {', '.join(ports.public)}: open to all; others: only to {others}"

@@ -59,7 +59,7 @@ def update_list_text(updates: UpdateList, columns: int) -> str:
             f"{', '.join(nodes)}: {', '.join(due) or 'nothing is due'}", columns
         )
     if updates.held:
-        lines += wrap_paragraph(f"{updates.node} goes without: {', '.join(updates.held)}", columns)
+        lines += wrap_paragraph(f"held back on {updates.node}: {', '.join(updates.held)}", columns)
     if updates.check_error:
         cause = updates.check_error.removeprefix("could not look for updates: ")
         message = f"{updates.node} could not check for updates: {cause}"

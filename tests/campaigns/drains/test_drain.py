@@ -134,7 +134,7 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
         # Here they are given up while they are still starting.
         said = first.run("nodeagent", "drain", "--timeout=4", check=False, timeout_s=120)
         print(said.stdout)
-        assert (said.returncode, "does not run after 4 s" in said.stdout) == (3, True)
+        assert (said.returncode, "is not running after 4 s" in said.stdout) == (3, True)
         said = first.run("nodeagent", "leave", check=False, timeout_s=120)
         print(said.stdout)
         assert (said.returncode, "nodeagent drain --force" in said.stdout) == (3, True)

@@ -222,7 +222,7 @@ def test_images_that_are_needed_or_were_pulled_by_hand_outlast_all_others(
     pair.worker.sh("docker container prune --force")
     spec = pair.worker.read(str(paths.SPEC))
     pair.worker.write(str(paths.SPEC), f"{spec}disk:\n  keep_free: 90%\n")
-    print(pair.wait_message("no image can go"))
+    print(pair.wait_message("no image can be removed"))
     assert pair.versions_left() == pair.versions[-2:]
     assert [label for label, id_ in small.going.items() if pair.id_of(id_)] == []
     assert [label for label, id_ in small.staying.items() if not pair.id_of(id_)] == []

@@ -45,7 +45,7 @@ def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path:
         machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
         adopt, options = pages.printed("migrate.md", "adopt --spec").splitlines()
         adopt = f"cd /root; {adopt.replace('nodeagent-….pyz', 'nodeagent.pyz')}"
-        assert "no member of a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
+        assert "is not in a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
 
         machine.sh(f"docker swarm init --advertise-addr={machine.address}; {WATCHER}", timeout_s=60)
         traffic.wait_running(machine, {"watcher": 1})

@@ -88,10 +88,10 @@ def test_other_updaters_leave_the_engine_alone(pair: list[Machine]) -> None:
 def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) -> None:
     set_updates(pair, of_the_page(window="never"))
     said = " ".join(pair[1].sh(printed("rolling-updates.md", "# look now").splitlines()[0]).split())
-    due, _, held = said.partition("worker1 goes without: ")
+    due, _, held = said.partition("held back on worker1: ")
     assert "docker.io" not in due
     assert "docker.io 28." in held
-    assert "is another major version (for it: updates.engine)" in held
+    assert "is a new major version (allow it in updates.engine)" in held
 
 
 @pytest.mark.ends_cluster

@@ -25,7 +25,7 @@ def test_an_old_image_is_removed_and_the_one_for_a_rollback_stays(
     try:
         cluster.edit_spec(worker, disk={"keep_free": "90%"})
         cluster.wait_ready([worker])
-        pair.wait_message("no image can go")
+        pair.wait_message("no image can be removed")
         assert pair.versions_left() == pair.versions[1:]
         assert pair.id_of(images.BOX_IMAGE), "it was loaded by hand"
     finally:

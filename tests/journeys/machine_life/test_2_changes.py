@@ -135,7 +135,7 @@ def test_a_paused_node_is_left_alone_even_by_a_reboot(pair: list[Machine]) -> No
         assert "paused since" in worker.run("systemctl", "status", "nodeagent").stdout
         shown = worker.run("nodeagent", "status", check=False)
         assert shown.returncode == 3
-        assert "NOTHING IS CHANGED HERE: paused since" in shown.stdout
+        assert "NO CHANGES ARE APPLIED: paused since" in shown.stdout
 
         def told() -> bool | Waiting:
             found = checks(server, worker.name)
@@ -150,7 +150,7 @@ def test_a_paused_node_is_left_alone_even_by_a_reboot(pair: list[Machine]) -> No
         refused = worker.run("nodeagent", "apply", check=False)
         assert (refused.returncode, "sudo nodeagent resume" in refused.stderr) == (3, True)
         planned = worker.run("nodeagent", "plan").stdout
-        assert planned.startswith("NOTHING IS CHANGED HERE: paused since")
+        assert planned.startswith("NO CHANGES ARE APPLIED: paused since")
         assert "daemon.json" in planned
 
         worker.reboot(180)
@@ -254,6 +254,6 @@ def test_in_the_window_the_worker_is_updated_and_the_only_server_is_not(
     assert cluster.swarm_nodes(server)[worker.name]["Availability"] == "Pause"
     assert worker.sh("docker ps --format {{.Names}}") == "own"
     assert worker.read(str(paths.BOOT_ID)) == boot
-    assert "to begin now:" in server.sh("nodeagent update", timeout_s=120)
+    assert "to start now:" in server.sh("nodeagent update", timeout_s=120)
     assert update_slot(server)["node"] == ""
     server.sh(f"docker node update --availability active {worker.name}")

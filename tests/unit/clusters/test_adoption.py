@@ -183,6 +183,6 @@ def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
     with pytest.raises(RefusedError, match="`role: worker`"):
         operations_adopt.adoption_record(replace(worker.spec, role="server"), worker.host)
     worker.engine.swarm_leave()
-    with pytest.raises(RefusedError, match="no member of a Swarm"):
+    with pytest.raises(RefusedError, match="is not in a Swarm"):
         operations_adopt.adoption_record(worker.spec, worker.host)
     assert Adoption.read(cluster().machines["worker21"].files) is None

@@ -381,5 +381,5 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.orchestrator.hanging.add("db")
     shop.update("db", {**shop.spec("db"), "TaskTemplate": template("db:3")})
     shop.rounds(6, seconds=moves.NODE_CHANGE_DELAY_S)
-    assert shop.messages["drain"] == "tasks are spread after the deployment of db"
+    assert shop.messages["drain"] == "tasks will be spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}

@@ -157,7 +157,7 @@ def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: st
     ("fault", "message"),
     [
         ("failing", "web cannot move: its new task fails (on a server: docker service ps"),
-        ("hanging", "web cannot move: its new task does not run after 20 s"),
+        ("hanging", "web cannot move: its new task is not running after 20 s"),
     ],
 )
 def test_a_drain_stops_and_says_why_unless_it_is_forced(fault: str, message: str) -> None:
@@ -340,7 +340,7 @@ def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop.round(drain_records.MAX_MOVE_TIMEOUT_S)
     monkeypatch.setattr(type(shop["server11"].engine), "swarm_service_tasks", lambda _: 1 / 0)
     shop.round()
-    assert shop.messages["drain"] == "nothing is moved from here"
+    assert shop.messages["drain"] == "this node is not moving any tasks"
 
 
 # -- what release 0.2.0 has left

@@ -324,7 +324,7 @@ def test_on_a_node_a_single_word_is_no_cluster(
 def test_update_lists_with_advice_for_this_computer(machines: Machines, capfd: Out) -> None:
     machines.answers["update --json"] = golden("update.server.json")
     assert main(["update", "demo", "--plan"]) == Exit.OK
-    assert capfd.readouterr().out.endswith("to begin now:\n  nodeagent update demo --now\n")
+    assert capfd.readouterr().out.endswith("to start now:\n  nodeagent update demo --now\n")
     assert main(["update", "demo", "--json"]) == Exit.OK
     expected = golden("update.server.json").output.replace(
         "sudo nodeagent update", "nodeagent update demo"

@@ -68,7 +68,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec
 
-IDLE_SUMMARY = "nothing is moved from here"
+IDLE_SUMMARY = "this node is not moving any tasks"
 _MAX_NAMES = 5
 
 
@@ -189,7 +189,7 @@ def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
         return ""
     status = request.matching(DrainStatus.parse(state.own_value(keys.drain_status(state.node))))
     is_drained = status is not None and status.state != "stopped"
-    return "it is drained, until: nodeagent drain --back" if is_drained else ""
+    return "it is drained (to undo: nodeagent drain --back)" if is_drained else ""
 
 
 def _data_notice(warnings: Sequence[str]) -> str:
@@ -232,7 +232,7 @@ def _plan_without_changes(
     moving = [status.message for status in statuses if status.state == "moving"]
     is_moving = any(moves.is_moving(workload, state.now) for workload in state.workloads)
     if moving or is_moving or any(drain.request is None for drain in drains):
-        return done("; ".join(moving) or "a move of tasks ends", is_pending=True)
+        return done("; ".join(moving) or "a move of tasks is finishing", is_pending=True)
     is_updating = bool(UpdateSlot.parse(cluster.entry(keys.update_slot).value).node)
     if spec.balance and not is_updating:
         entry = cluster.entry(keys.balance)
@@ -496,7 +496,7 @@ def _move_failure(drain: moves.Drain, workload: Workload) -> str:
     if workload.is_being_deployed and is_stuck and not is_own_update:
         return "its deployment has not ended"
     if not drain.is_within_timeout:
-        return f"its new task does not run after {format_duration(drain.request.timeout_s)}"
+        return f"its new task is not running after {format_duration(drain.request.timeout_s)}"
     return ""
 
 

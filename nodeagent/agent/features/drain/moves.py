@@ -328,7 +328,7 @@ class Rebalancer:
             return change(self._write_record(record, "record which nodes can have tasks now"))
         for workload in self.workloads:
             if workload.service.is_updating:
-                return done(f"tasks are spread after the deployment of {workload.name}")
+                return done(f"tasks will be spread after the deployment of {workload.name}")
         return self._move_one(record, usable)
 
     def _move_one(self, record: RebalanceRecord, usable: Mapping[str, SwarmNode]) -> Plan:
@@ -349,7 +349,7 @@ class Rebalancer:
             if id_ not in uneven or has_not_helped or not workload.may_be_updated:
                 continue
             if self.now < record.next_move_at:
-                return done("tasks are spread in a moment", is_pending=True)
+                return done("tasks will be spread shortly", is_pending=True)
             record = replace(
                 record,
                 next_move_at=self.now + MIN_MOVE_INTERVAL_S,

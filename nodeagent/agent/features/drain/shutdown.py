@@ -127,7 +127,7 @@ class ShutdownDrain:
         if not notice.reason and self._notice_reason == "":
             return True
         if notice.reason and notice.reason != self._notice_reason:
-            log.warning("the provider takes this machine away: %s", notice.reason)
+            log.warning("the provider is terminating this machine: %s", notice.reason)
             self._notice_reason = notice.reason
         client = DrainClient(self._spec, self.host, self.host.network.hostname())
         try:
@@ -181,7 +181,7 @@ def drain_at_shutdown(say: ReportProgress, *, is_reboot: bool) -> None:
     # The agent may not know yet: Google's termination notice comes together with the shutdown.
     termination = TerminationNoticePoller().poll_at_shutdown(with_azure=drainer.spec.is_disposable)
     if termination.reason:
-        say(f"the provider takes this machine away: {termination.reason}")
+        say(f"the provider is terminating this machine: {termination.reason}")
         left_s = termination.deadline - drainer.host.clock.now() - STOP_CONTAINERS_S
         _exit_after(left_s, say)
     reason = REBOOT if is_reboot else SHUTDOWN

@@ -80,7 +80,7 @@ class TaskReporter:
         if not unanswered:
             return reports
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:  # a request would start it
-            raise HostError("inspect a task in", "the Docker Engine", "it does not run")
+            raise HostError("inspect a task in", "the Docker Engine", "it is not running")
         engine_log: Sequence[str] = ()
         with contextlib.suppress(HostError):
             engine_log = self.host.systemd.last_lines(paths.ENGINE_UNIT, ENGINE_LOG_LINES)

@@ -96,7 +96,7 @@ class FailurePublisher:
         try:
             return self._publish(keys)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise HostError("read", "the Swarm's tasks", f"unclear answer: {error!r}") from error
+            raise HostError("read", "the Swarm's tasks", f"unexpected answer: {error!r}") from error
 
     def _publish(self, keys: KvKeys) -> float:
         """Read Consul before the Swarm, so that an older view cannot overwrite a newer one."""
@@ -256,7 +256,7 @@ def _explain(request: ExplanationRequest) -> tuple[ListedFailure, ...]:
             timeout_s=EXPLAIN_TIMEOUT_S,
         )
     except HostError as error:
-        log.warning("workers do not learn why services fail: %s", error)
+        log.warning("workers cannot be told why services are failing: %s", error)
         raise
     return json_records.load(FailureRecord, answer).failures
 

@@ -99,7 +99,7 @@ def _list(query: Query, path: str, filters: JsonObject | None = None) -> list[Js
         path += f"?filters={urllib.parse.quote(json.dumps(filters))}"
     objects = query(path)
     if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):
-        raise HostError("read", f"the Swarm's {path.partition('?')[0]}", "the answer is no list")
+        raise HostError("read", f"the Swarm's {path.partition('?')[0]}", "the answer is not a list")
     return objects
 
 

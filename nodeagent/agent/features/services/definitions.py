@@ -134,8 +134,8 @@ def derive_services(
         subject = f"port {port.container_port} of {container.name} is"
         if not NAME.fullmatch(name):
             warnings.append(
-                f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
-                f"most {MAX_NAME_LENGTH}, and SERVICE_{port.container_port}_NAME sets it"
+                f"{subject} not in Consul: its name must consist of at most {MAX_NAME_LENGTH} "
+                f"letters, digits and hyphens; set it with SERVICE_{port.container_port}_NAME"
             )
             continue
         endpoint = f"{port.address or node_address}:{port.port}"
@@ -148,8 +148,8 @@ def derive_services(
         valid_tags = [tag for tag in tags if _is_valid_tag(tag)][:MAX_TAGS]
         if valid_tags != tags:
             warnings.append(
-                f"{subject} in Consul without some of its tags: it can have {MAX_TAGS}, and each "
-                f"{MAX_VALUE_BYTES} bytes that can be printed"
+                f"{subject} in Consul without some of its tags: the limit is {MAX_TAGS} tags of "
+                f"{MAX_VALUE_BYTES} printable bytes each"
             )
         services.append(
             _build_service(container, port, name, valid_tags, endpoint, check, token_digest)
@@ -370,7 +370,7 @@ def _duration(settings: Settings, name: str) -> str:
         for number, unit in DURATION_PART.findall(text):
             seconds += float(number) * UNITS_S[unit]
     if not 0 < seconds <= MAX_DURATION_S:
-        raise ValueError(f"{_full_name(name)} has to be a time, such as 10s or 1m30s")
+        raise ValueError(f"{_full_name(name)} has to be a duration, such as 10s or 1m30s")
     return text
 
 

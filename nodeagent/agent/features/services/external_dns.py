@@ -48,5 +48,5 @@ class ExternalDns:
         except HostError as error:
             error_text = str(error)
             if error_text != self._last_error:
-                log.warning("machines outside the cluster get no names here: %s", error)
+                log.warning("DNS is not served to machines outside the cluster: %s", error)
         self._last_error = error_text

@@ -57,7 +57,7 @@ def select_upgrades(updates: Updates, updater: PackageManager) -> DuePackages:
             upgrades.append(newest)
             continue
         version = without_epoch(newest.new)
-        held.append(f"{newest.name} {version} is another major version (for it: updates.engine)")
+        held.append(f"{newest.name} {version} is a new major version (allow it in updates.engine)")
         for version in updater.newer_versions(newest.name):  # the newest first
             upgrade = replace(newest, new=version)
             if _is_major_version_allowed(updates, upgrade):

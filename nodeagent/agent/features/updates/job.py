@@ -207,4 +207,4 @@ class UpdateJob:
         still_due = select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
-        return f"apt-get has left {', '.join(names)} as it was" if names else ""
+        return f"apt-get did not upgrade {', '.join(names)}" if names else ""

@@ -157,7 +157,7 @@ def diff(spec: NodeSpec, state: UpdatesState) -> Plan:
         changes += _withdraw_from_updates(spec, state)
         if state.rollout is not None:
             changes.append(coordinator.end_slot(spec, state.rollout))
-        return change(*changes) if changes else done("updates are left to you")
+        return change(*changes) if changes else done("automatic updates are off")
     if state.rollout is not None:
         changes += coordinator.plan_rolling_update(spec, state.rollout)
     changes += _publish_report(spec, state)
@@ -295,11 +295,11 @@ def _plan_own_slot(spec: NodeSpec, state: UpdatesState) -> Plan | None:
             return change(WriteFile(paths.UPDATE_SLOT, number, 0o600), start_job)
         if state.unit.active == "inactive":  # it was only checking, or the power was cut
             return change(start_job)
-        return wait("this node's updates to be made")
+        return wait("this node's updates to be installed")
     if state.unit.active == "activating":  # it has recorded its result, and has yet to exit
-        return wait("this node's updates to be made")
+        return wait("this node's updates to be installed")
     if _needs_reboot(spec, state):
-        return change(Reboot(paths.REBOOT_REQUESTED, "its updates need that"))
+        return change(Reboot(paths.REBOOT_REQUESTED, "its updates require it"))
     return wait("the Engine to run after its update")
 
 
@@ -308,9 +308,7 @@ def _plan_check(state: UpdatesState) -> Plan | None:
     if state.unit.active == "activating":
         return None
     if _last_check_serial(state) < state.slot.check_serial:
-        return change(
-            StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
-        )
+        return change(StartUnitNoBlock(paths.UPDATE_UNIT, "check for updates, as requested"))
     # No node waits for a check, so a failed check is retried after the longest back-off.
     retry_s = downloads.wait_s(math.inf, state.job.retry_after_s)
     interval_s = retry_s if state.job.check_error else CHECK_INTERVAL_S
@@ -318,7 +316,7 @@ def _plan_check(state: UpdatesState) -> Plan | None:
         return None
     if state.unit.started_at_s and state.unit_age_s < retry_s:
         return None
-    return change(StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates"))
+    return change(StartUnitNoBlock(paths.UPDATE_UNIT, "check for updates"))
 
 
 def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
@@ -334,7 +332,7 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     if notice:
         messages.append(notice)
     elif slot.node:
-        messages.append(f"{slot.node} is updated now")
+        messages.append(f"{slot.node} is being updated")
     if slot.phase == "failed" and slot.node == state.node:  # not in the notice, which workers read
         messages += filter(None, [report.error])
     is_acting_soon = state.rollout is not None and bool(slot.node)
@@ -345,7 +343,11 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
 def undo(_spec: NodeSpec, state: UpdatesState) -> Plan:
     """Remove the configuration files for unattended-upgrades and needrestart."""
     changes = [RemoveFile(path) for path, text in state.exclusion_files.items() if text is not None]
-    return change(*changes) if changes else done("no package is kept from restarting an Engine")
+    return (
+        change(*changes)
+        if changes
+        else done("unattended-upgrades and needrestart have no settings from nodeagent")
+    )
 
 
 STEP = Step("updates", requires=("access",), observe=observe, diff=diff, undo=undo, is_vital=False)

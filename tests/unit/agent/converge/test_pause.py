@@ -108,7 +108,7 @@ def test_a_wrong_spec_does_not_hide_the_pause(tmp_path: Path) -> None:
     remaining_rounds = iter(range(1))
     loop.run(lambda _cycle: next(remaining_rounds, None) is None)
     assert "blocked at spec" in shown(machine)
-    assert "NOTHING IS CHANGED HERE" in shown(machine)
+    assert "NO CHANGES ARE APPLIED" in shown(machine)
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "7", "null", '{"since": "soon"}'])
@@ -173,7 +173,7 @@ def test_apply_refuses_and_plan_says_why(
     monkeypatch.setattr(files, "LocalFiles", lambda: machine.files)
     assert main(["plan", "--spec", str(spec)]) == Exit.OK
     on_one_line = " ".join(capfd.readouterr().out.split())
-    assert on_one_line.startswith(f"NOTHING IS CHANGED HERE: {paused};")
+    assert on_one_line.startswith(f"NO CHANGES ARE APPLIED: {paused};")
     assert main(["plan", "--json", "--spec", str(spec)]) == Exit.OK
     plan = json.loads(capfd.readouterr().out)
     assert_fits(plan, "plan.schema.json")

@@ -178,7 +178,10 @@ ALL = "app:1, app:2, app:3"
 ASK = [f"do ask the servers whether a service needs {ALL}"]
 RECORD = "do record which images the Swarm has pulled"
 SHORT = "done only 19% of the disk of /data is free"
-STUCK = [f"{SHORT}, and no image can go: each is in use, or not known to be the Swarm's"]
+STUCK = [
+    f"{SHORT}, and no image can be removed: each is in use, or not known to have been pulled by "
+    "the Swarm"
+]
 UNANSWERED = [f"{SHORT}; no server has said yet whether a service needs {ALL}"]
 HELD = tuple(replace(each, is_in_use=True) for each in IMAGES)
 ENOUGH = "done 20% of the disk of /data is free"
@@ -237,7 +240,7 @@ def test_with_never_images_are_only_classified() -> None:
     spec = replace(make_spec("worker"), disk=Disk(keep_free="never"))
     assert plan_lines(room.diff(spec, state(0, images=(ONE,)))) == [RECORD]
     assert plan_lines(room.diff(spec, state(0))) == [
-        "done 0% of the disk of /data is free; all images stay, because disk.keep_free is never"
+        "done 0% of the disk of /data is free; all images are kept, because disk.keep_free is never"
     ]
 
 
@@ -289,7 +292,7 @@ def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)
     assert "app" not in server.consul.get(key)[key].value
-    assert "no image can go" in round_of(worker).message
+    assert "no image can be removed" in round_of(worker).message
     assert worker.engine_images.images == [TWO, THREE]
     assert round_of(worker).changes == round_of(server).changes == 0
     worker.engine_images.other_bytes = 0

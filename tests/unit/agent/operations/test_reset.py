@@ -214,8 +214,8 @@ def test_reset_requires_options_for_what_would_be_lost() -> None:
     with pytest.raises(RefusedError) as refused:
         refuse_losses(machine.host, force=False, drop_secrets=False)
     assert str(refused.value) == (
-        "this node is in its cluster, which would still count on it: nodeagent leave; "
-        "/var/lib/nodeagent/cold has what recover kept, perhaps the last copy: move it away; "
+        "this node is still a member of its cluster: nodeagent leave; "
+        "/var/lib/nodeagent/cold may be the last copy of the data that recover saved: move it; "
         "/etc/nodeagent/secrets.json may be the last copy of the cluster's key: keep one elsewhere;"
         " or, if nobody needs any of it: nodeagent reset --force --drop-secrets"
     )

@@ -215,7 +215,7 @@ def test_a_node_that_is_away_is_waited_for_and_named() -> None:
     command, lines = rotation(world)
     with pytest.raises(AssertionError):
         command.rotate("ca")
-    assert lines[-1] == "waiting for every node to know the new ca key: worker21 (which is away)"
+    assert lines[-1] == "waiting for every node to know the new ca key: worker21 (which is down)"
     rotation(world, without=("worker21",))[0].rotate("ca")
 
 
@@ -234,7 +234,7 @@ def test_a_long_wait_gets_a_hint() -> None:
     with pytest.raises(AssertionError):
         command.rotate("ca")
     assert lines[-1] == (
-        "waiting for every node to know the new ca key: worker21 (which is away); nodeagent "
+        "waiting for every node to know the new ca key: worker21 (which is down); nodeagent "
         "status --cluster shows who is paused; for nodes that are gone, add --without NODE"
     )
 
@@ -252,7 +252,7 @@ def test_a_node_that_gossip_has_forgotten_is_waited_for_too(
     with pytest.raises(AssertionError):
         command.rotate("tokens")
     assert (
-        lines[-1] == "waiting for every node to know the new tokens key: worker21 (which is away)"
+        lines[-1] == "waiting for every node to know the new tokens key: worker21 (which is down)"
     )
 
 
@@ -274,7 +274,7 @@ def test_a_node_that_goes_away_after_its_word_is_waited_for_before_the_next_step
     with pytest.raises(AssertionError):
         command.rotate("gossip")
     assert (
-        lines[-1] == "waiting for every node to know the new gossip key: worker21 (which is away)"
+        lines[-1] == "waiting for every node to know the new gossip key: worker21 (which is down)"
     )
     assert len(consul.world.gossip_keys) == 1, "nothing is installed yet"
     worker.boot()

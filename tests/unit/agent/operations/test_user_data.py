@@ -98,9 +98,9 @@ def test_an_address_that_leaves_machines_out_is_made_wider(
 @pytest.mark.parametrize(
     ("missing", "expected"),
     [
-        pytest.param(paths.SPEC, "only a server can do that", id="no-node"),
-        pytest.param(paths.RELEASE_DIGEST, "no file of its release", id="an-older-release"),
-        pytest.param(paths.release(DIGEST), "no file of its release", id="removed"),
+        pytest.param(paths.SPEC, "this machine is not a server", id="no-node"),
+        pytest.param(paths.RELEASE_DIGEST, "no release file to serve", id="an-older-release"),
+        pytest.param(paths.release(DIGEST), "no release file to serve", id="removed"),
     ],
 )
 def test_a_node_that_has_nothing_to_give_says_so(missing: Path, expected: str) -> None:

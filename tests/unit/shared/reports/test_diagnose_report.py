@@ -86,7 +86,7 @@ BROKEN use.tasks: service web runs 0 of 2 tasks: on worker1 its program ends
       look: docker service logs web  # on a server
       more: nodeagent diagnose --explain use.tasks
 
-2 checks in 0.1 s, of which 1 could not be made
+2 checks in 0.1 s, of which 1 could not be run
 """
     assert text_of(unknown, Result(CHECK, "fail", FINDING)) == expected
 
@@ -100,4 +100,4 @@ def test_each_of_several_findings_has_one_heading() -> None:
 
 def test_a_node_that_is_coming_up_names_the_fault_that_it_waits_for() -> None:
     text = text_of(Result(CHECK, "converging", Finding(cause="/dev/shm is full")))
-    assert text.startswith("WAITING for a fault that may end by itself: /dev/shm is full\n")
+    assert text.startswith("WAITING for a fault that may be temporary: /dev/shm is full\n")

@@ -152,7 +152,7 @@ def test_an_invalid_name_is_left_out_and_reported(name: str) -> None:
     named = with_settings(NGINX, SERVICE_443_NAME=name, SERVICE_80_NAME="web")
     assert names_and_ports(named) == {"web": 8000}
     [warning] = warnings(named).splitlines()
-    assert warning.startswith("port 443 of nginx.0 is not in Consul: its name has to be")
+    assert warning.startswith("port 443 of nginx.0 is not in Consul: its name must consist of")
     assert "SERVICE_443_NAME" in warning
     assert warning.isprintable()
 

@@ -187,7 +187,7 @@ def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     assert update_list_text(update.read(server.spec, server.host), 80).splitlines() == [
         "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
         "  linux-image-amd64 6.12.1 to 6.12.9",
-        "one node after another, window: 22:00-23:00 (UTC); to begin now:",
+        "nodes are updated one at a time, window: 22:00-23:00 (UTC); to start now:",
         "  sudo nodeagent update --now",
     ]
     assert run_until_updated(world) == ORDER
@@ -277,7 +277,7 @@ def test_an_engine_gets_no_major_version_that_nobody_named(
     worker.systemd.start_no_block(paths.UPDATE_UNIT)
     assert job_state(worker).due == due
     assert job_state(worker).held == tuple(
-        f"{each} is another major version (for it: updates.engine)" for each in held
+        f"{each} is a new major version (allow it in updates.engine)" for each in held
     )
     request_updates(worker)
     for _ in rounds(world, 30):

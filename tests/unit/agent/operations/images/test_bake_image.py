@@ -37,7 +37,7 @@ def test_a_machine_without_a_network_is_not_baked(monkeypatch: pytest.MonkeyPatc
     machine = cluster(workers=0).machine(make_spec("worker"), "10.10.0.23")
     loopback = (Interface("lo", "127.0.0.1/8"),)
     monkeypatch.setattr(machine.host.network, "interfaces", lambda: loopback)
-    with pytest.raises(RefusedError, match="no IPv4 address but the loopback's"):
+    with pytest.raises(RefusedError, match="only a loopback IPv4 address"):
         images.bake(make_spec(), machine.host)
 
 

@@ -122,7 +122,9 @@ def test_clones_of_a_sealed_machine_join_as_themselves() -> None:
         pytest.param(paths.IDENTITY, "{}", "nodeagent leave", id="node"),
         pytest.param(SWARM_STATE, "{}", "docker swarm leave", id="the-owners-swarm"),
         pytest.param(paths.SECRETS, '{"cluster_key": "…"}', "keep one elsewhere", id="last-key"),
-        pytest.param(paths.RECOVERY_COPIES / "1/raft.db", "", "move it away", id="recovered"),
+        pytest.param(
+            paths.RECOVERY_COPIES / "1/raft.db", "", "recover saved: move it", id="recovered"
+        ),
     ],
 )
 def test_seal_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: str) -> None:
