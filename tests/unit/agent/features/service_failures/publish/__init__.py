@@ -1,0 +1,1 @@
+"""How the servers publish failing services."""
