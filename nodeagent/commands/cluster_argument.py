@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
+CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any of them marks a directory
+
+
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
     """Add CLUSTER, as `directory`. If it is optional and omitted, the command runs locally."""
     about = "the cluster directory, created by bootstrap or adopt"
@@ -44,11 +47,6 @@ def open_cluster(path: Path) -> RemoteCluster:
         )
     client = SshClient(directory.known_hosts_file)
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
-
-
-# -- What the commands share that work on this node, or with a cluster's directory over SSH.
-
-CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any of them marks a directory
 
 
 def add_node_option(parser: argparse.ArgumentParser, about: str) -> None:

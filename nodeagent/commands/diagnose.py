@@ -53,6 +53,37 @@ EXIT_CODES: Mapping[Outcome, Exit] = {
     "incomplete": Exit.INCOMPLETE,
 }
 INTERVAL_S = 2.0  # between two diagnoses with --wait
+CLUSTER_INTERVAL_S = 5.0  # the same over SSH, where each diagnosis runs on every node
+
+
+class _Wait:
+    """Repeats a diagnosis for `--wait`, and prints each new verdict on standard error."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        is_asked = arguments.wait and not arguments.facts  # the facts in a file do not change
+        self._timeout_s = (arguments.timeout or math.inf) if is_asked else 0.0
+        self._last_message = ""
+
+    def attempts(self, clock: Clock, interval_s: float) -> Iterator[float]:
+        from nodeagent.machine import polling
+
+        return polling.attempts(clock, interval_s=interval_s, timeout_s=self._timeout_s)
+
+    def is_over_on_node(self, verdict: Verdict, service: ServiceVerdict | None) -> bool:
+        from nodeagent.shared.reports.diagnose_report import headline
+
+        message = service.headline if service else headline(verdict)
+        return self.is_over((service or verdict).outcome, message, service)
+
+    def is_over(self, outcome: Outcome, message: str, service: ServiceVerdict | None) -> bool:
+        """Whether all is healthy, or a failed update is explained; otherwise print `message`."""
+        final = ("ok", "fail", "warn") if service and service.has_failed_update else ("ok",)
+        if outcome in final:
+            return True
+        if self._timeout_s and message != self._last_message:
+            print(message, file=sys.stderr, flush=True)
+        self._last_message = message
+        return False
 
 
 def add_to(commands: Any) -> None:
@@ -304,67 +335,6 @@ def _collect_and_judge(
     return facts, verdict, service_verdict, time.monotonic() - began
 
 
-class _Wait:
-    """Repeats a diagnosis for `--wait`, and prints each new verdict on standard error."""
-
-    def __init__(self, arguments: argparse.Namespace) -> None:
-        is_asked = arguments.wait and not arguments.facts  # the facts in a file do not change
-        self._timeout_s = (arguments.timeout or math.inf) if is_asked else 0.0
-        self._last_message = ""
-
-    def attempts(self, clock: Clock, interval_s: float) -> Iterator[float]:
-        from nodeagent.machine import polling
-
-        return polling.attempts(clock, interval_s=interval_s, timeout_s=self._timeout_s)
-
-    def is_over_on_node(self, verdict: Verdict, service: ServiceVerdict | None) -> bool:
-        from nodeagent.shared.reports.diagnose_report import headline
-
-        message = service.headline if service else headline(verdict)
-        return self.is_over((service or verdict).outcome, message, service)
-
-    def is_over(self, outcome: Outcome, message: str, service: ServiceVerdict | None) -> bool:
-        """Whether all is healthy, or a failed update is explained; otherwise print `message`."""
-        final = ("ok", "fail", "warn") if service and service.has_failed_update else ("ok",)
-        if outcome in final:
-            return True
-        if self._timeout_s and message != self._last_message:
-            print(message, file=sys.stderr, flush=True)
-        self._last_message = message
-        return False
-
-
-def _print_report(
-    arguments: argparse.Namespace,
-    verdict: Verdict,
-    service: ServiceVerdict | None,
-    data: JsonObject,
-    took_s: float,
-    command: str = "nodeagent diagnose",
-    fix_location: str = "",
-) -> None:
-    """Print what one node, this one or another, says about itself or about a service."""
-    from nodeagent.shared.reports import diagnose_report
-
-    terminal = _terminal()
-    if arguments.json:
-        text = json.dumps(service.in_json(data) if service else data, indent=2) + "\n"
-    elif service:
-        text = service.as_text(terminal, fix_location)
-    else:
-        text = diagnose_report.as_text(
-            verdict,
-            terminal.columns,
-            took_s,
-            is_all=arguments.all,
-            paint=terminal.paint,
-            command=command,
-            fix_location=fix_location,
-            fix_columns=terminal.fix_columns,
-        )
-    sys.stdout.write(text)
-
-
 def _known_services(facts: Facts) -> JsonObject:
     from nodeagent.diagnose.services.tasks import NO_SERVICES, SERVICES
 
@@ -413,8 +383,6 @@ def _with_task_nodes(
 
 
 # -- The command `diagnose` with a cluster's directory: all nodes with one answer, or one node.
-
-CLUSTER_INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
 
 
 def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
@@ -498,6 +466,37 @@ def _node_options(arguments: argparse.Namespace) -> list[str]:
     if arguments.deep:
         options.append("--deep")
     return options
+
+
+def _print_report(
+    arguments: argparse.Namespace,
+    verdict: Verdict,
+    service: ServiceVerdict | None,
+    data: JsonObject,
+    took_s: float,
+    command: str = "nodeagent diagnose",
+    fix_location: str = "",
+) -> None:
+    """Print what one node, this one or another, says about itself or about a service."""
+    from nodeagent.shared.reports import diagnose_report
+
+    terminal = _terminal()
+    if arguments.json:
+        text = json.dumps(service.in_json(data) if service else data, indent=2) + "\n"
+    elif service:
+        text = service.as_text(terminal, fix_location)
+    else:
+        text = diagnose_report.as_text(
+            verdict,
+            terminal.columns,
+            took_s,
+            is_all=arguments.all,
+            paint=terminal.paint,
+            command=command,
+            fix_location=fix_location,
+            fix_columns=terminal.fix_columns,
+        )
+    sys.stdout.write(text)
 
 
 def _terminal() -> Terminal:

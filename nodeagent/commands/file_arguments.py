@@ -21,12 +21,6 @@ from nodeagent.spec import document, engine_options, spec, start_failures
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
 from nodeagent.spec.spec import Reader
 
-# -- Reads a spec that is named on the command line, more strictly than the agent reads its own.
-#
-# The agent has to live with a spec that an earlier release accepted. A person who makes user-data
-# or an image, or validates a file, wants to hear at once of a placeholder, a mistyped check, or an
-# option that breaks the Engine.
-
 log = logging.getLogger(__name__)
 SpecKind = TypeVar("SpecKind", bound=Cluster)
 
@@ -37,6 +31,19 @@ REGISTERED_DOMAIN = re.compile(r"[^.]+\.([a-z]{2,}|(com?|org|net|ac|gov|edu)\.[a
 PRIVATE_SUFFIXES = (".consul", ".internal", ".local", ".lan", ".test", ".arpa")
 
 Lines = Mapping[str, int]  # the line of each key, by its path, such as `engine.options.bip`
+
+
+@frozen_dataclass
+class NamedFile:
+    """A file for new machines that a spec names, with the digest that it must have."""
+
+    section: str  # of the spec
+    key: str  # the key in that section whose value is `location`
+    location: str | None  # a URL or a path
+    sha256: str | None
+
+
+# -- Specs and cluster files
 
 
 def load(file: Path, kind: type[SpecKind], default_image: str = NEW_CONSUL_IMAGE) -> SpecKind:
@@ -160,16 +167,6 @@ def _warn_of_unknown_checks(muted_checks: tuple[str, ...], file_name: str) -> No
             hint = diagnose.suggest_name(check)
             problem = Problem(file_name, None, "diagnose.mute", message, hint)
             log.warning("%s", problem)
-
-
-@frozen_dataclass
-class NamedFile:
-    """A file for new machines that a spec names, with the digest that it must have."""
-
-    section: str  # of the spec
-    key: str  # the key in that section whose value is `location`
-    location: str | None  # a URL or a path
-    sha256: str | None
 
 
 def named_files(cluster: Cluster) -> tuple[NamedFile, ...]:

@@ -40,6 +40,45 @@ _CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
 RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
 
 
+@frozen_dataclass(kw_only=True)
+class LogQuery:
+    """Which entries of the journal are wanted."""
+
+    unit: str
+    since: float | None  # in s since 1970
+    max_entries: int  # of each node, the latest
+    follows: bool
+
+    def command(self) -> list[str]:
+        """Return the command line for the entries that there are now."""
+        cursor = ["--show-cursor"] if self.follows else []
+        return [*self._journalctl(), self._start(), *cursor]
+
+    def follow_command(self, cursor: str) -> list[str]:
+        """Return the one for those after them, which ends when its reader does.
+
+        `cursor` is what the first command has printed; "" if it has found no entry.
+        """
+        start = [f"--after-cursor={cursor}", "--no-tail"] if cursor else [self._start()]
+        return [*self._journalctl(), *start, "--follow"]
+
+    def _journalctl(self) -> list[str]:
+        # Without --all, an entry with a control character is shown as `[blob data]`.
+        words = ["journalctl", f"--unit={self.unit}", "--output=short-unix", "--no-hostname"]
+        return [*words, "--all", "--no-pager"]
+
+    def _start(self) -> str:
+        if self.since is None:
+            return f"--lines={self.max_entries}"
+        # With --lines as well, some versions give the first entries, and others the last.
+        return f"--since=@{int(self.since)}"
+
+
+class _Entry(NamedTuple):
+    at: float  # in s since 1970
+    lines: list[str]
+
+
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "logs", run, example="nodeagent logs demo --since 2h")
     add_cluster_argument(parser, is_optional=True)
@@ -121,45 +160,6 @@ def _empty_log_notice(arguments: argparse.Namespace) -> str:
     if arguments.directory is None and not is_node():
         return f"{notice}, and this machine is no node: nodeagent logs CLUSTER"
     return notice
-
-
-@frozen_dataclass(kw_only=True)
-class LogQuery:
-    """Which entries of the journal are wanted."""
-
-    unit: str
-    since: float | None  # in s since 1970
-    max_entries: int  # of each node, the latest
-    follows: bool
-
-    def command(self) -> list[str]:
-        """Return the command line for the entries that there are now."""
-        cursor = ["--show-cursor"] if self.follows else []
-        return [*self._journalctl(), self._start(), *cursor]
-
-    def follow_command(self, cursor: str) -> list[str]:
-        """Return the one for those after them, which ends when its reader does.
-
-        `cursor` is what the first command has printed; "" if it has found no entry.
-        """
-        start = [f"--after-cursor={cursor}", "--no-tail"] if cursor else [self._start()]
-        return [*self._journalctl(), *start, "--follow"]
-
-    def _journalctl(self) -> list[str]:
-        # Without --all, an entry with a control character is shown as `[blob data]`.
-        words = ["journalctl", f"--unit={self.unit}", "--output=short-unix", "--no-hostname"]
-        return [*words, "--all", "--no-pager"]
-
-    def _start(self) -> str:
-        if self.since is None:
-            return f"--lines={self.max_entries}"
-        # With --lines as well, some versions give the first entries, and others the last.
-        return f"--since=@{int(self.since)}"
-
-
-class _Entry(NamedTuple):
-    at: float  # in s since 1970
-    lines: list[str]
 
 
 def log_lines(

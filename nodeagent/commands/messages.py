@@ -22,6 +22,27 @@ from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
 from nodeagent.machine.terminal import ProgressRows
 
+MIN_LONG_HINT_CHARACTERS = 40
+_PROGRAMS = (
+    rf"nodeagent (?:--help|{'|'.join(COMMANDS)})(?![\w-])",
+    r"ssh (?:-|\S+@)",
+    r"docker (?:--|context |node |service |stack |swarm |volume |login\b)",
+    r"systemctl (?:start|stop|restart|enable|disable|unmask) ",
+    r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
+)
+# A word for the shell. Punctuation at its end belongs to the sentence, but `.` is a directory.
+_WORD = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^\s`(),;:.]|[,;:.]+(?=[^\s`),;:.]))+|\.\.?(?=\s|$)"""
+_SENTENCE_GOES_ON = r"(?:and|or|on|for|to|if|when|first|there|again|#)(?:\s|$)"
+_ARGUMENT = rf" (?!{_SENTENCE_GOES_ON})(?:{_WORD})"
+_COMMAND = rf"(?:sudo )?(?={'|'.join(_PROGRAMS)})(?:{_WORD})(?:{_ARGUMENT})*"
+# What a command to type follows. "could not run" names one that has failed.
+_INTRODUCTION = r"^ +|(?<!^usage)[:;] |(?<!not )\b(?:[Rr]un|[Ss]ee|with|then) "
+_COMMAND_TO_TYPE = re.compile(rf"(?:{_INTRODUCTION})(?P<quoted>`?(?P<command>{_COMMAND})`?)")
+_KEPT_TOGETHER = re.compile(rf"`[^`]+`|{_COMMAND}|(?<!\S)--[a-z-]+ [A-Z]+\b")
+_PARENTHESIS = re.compile(r" \(((?:[^()]|\([^()]*\))+)\)")
+_PUNCTUATION = ",;:. "  # which is dropped where a line of its own has taken its place
+_NO_BREAK = "\0"  # stands for a space while textwrap works
+
 _progress_rows = ProgressRows()
 _lock = threading.Lock()  # several machines are worked on at once
 
@@ -45,34 +66,6 @@ def say_on_stderr(message: str) -> None:
     """Print a message that must not mix with JSON or a log; that stream wraps it by itself."""
     with _lock:
         sys.stderr.write(f"{message}\n")
-
-
-# -- Lays out a message for a terminal: wrapped between words, with each command on its own line.
-#
-# A message is written as one line, which is what pipes, the journal and other releases get.
-# Commands are recognised by their form, since many come in the text of another machine. One that is
-# missed is only wrapped like the words around it.
-
-MIN_LONG_HINT_CHARACTERS = 40
-_PROGRAMS = (
-    rf"nodeagent (?:--help|{'|'.join(COMMANDS)})(?![\w-])",
-    r"ssh (?:-|\S+@)",
-    r"docker (?:--|context |node |service |stack |swarm |volume |login\b)",
-    r"systemctl (?:start|stop|restart|enable|disable|unmask) ",
-    r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
-)
-# A word for the shell. Punctuation at its end belongs to the sentence, but `.` is a directory.
-_WORD = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^\s`(),;:.]|[,;:.]+(?=[^\s`),;:.]))+|\.\.?(?=\s|$)"""
-_SENTENCE_GOES_ON = r"(?:and|or|on|for|to|if|when|first|there|again|#)(?:\s|$)"
-_ARGUMENT = rf" (?!{_SENTENCE_GOES_ON})(?:{_WORD})"
-_COMMAND = rf"(?:sudo )?(?={'|'.join(_PROGRAMS)})(?:{_WORD})(?:{_ARGUMENT})*"
-# What a command to type follows. "could not run" names one that has failed.
-_INTRODUCTION = r"^ +|(?<!^usage)[:;] |(?<!not )\b(?:[Rr]un|[Ss]ee|with|then) "
-_COMMAND_TO_TYPE = re.compile(rf"(?:{_INTRODUCTION})(?P<quoted>`?(?P<command>{_COMMAND})`?)")
-_KEPT_TOGETHER = re.compile(rf"`[^`]+`|{_COMMAND}|(?<!\S)--[a-z-]+ [A-Z]+\b")
-_PARENTHESIS = re.compile(r" \(((?:[^()]|\([^()]*\))+)\)")
-_PUNCTUATION = ",;:. "  # which is dropped where a line of its own has taken its place
-_NO_BREAK = "\0"  # stands for a space while textwrap works
 
 
 def wrap_message(message: str, columns: int) -> str:

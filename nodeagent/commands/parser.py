@@ -17,8 +17,6 @@ from nodeagent.commands.command_table import (
     PUBLIC_COMMANDS,
 )
 
-# -- The parser of the whole command line, and the text of `nodeagent --help`.
-
 USAGE = "nodeagent [-v] COMMAND ..."
 SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
 INTRODUCTION = """\
@@ -45,6 +43,17 @@ EXIT_CODES = """\
    77  needs root
    78  invalid spec or secrets
   130  interrupted by Ctrl-C"""
+
+
+Run = Callable[[argparse.Namespace], int]  # runs a command and returns its exit code
+
+
+class FormerOption(NamedTuple):
+    """The name that an option had in an earlier release, and that still works."""
+
+    name: str
+    shortest_abbreviation: str  # that was unambiguous in that release
+    current_name: str
 
 
 class Parser(argparse.ArgumentParser):
@@ -227,19 +236,6 @@ def version_line() -> str:
     """Return what `version` and `--version` print."""
     build = f" (build {__build__})" if __build__ else ""
     return f"nodeagent {__version__}{build}"
-
-
-# -- The parser class that all commands share, and `add_command`.
-
-Run = Callable[[argparse.Namespace], int]  # runs a command and returns its exit code
-
-
-class FormerOption(NamedTuple):
-    """The name that an option had in an earlier release, and that still works."""
-
-    name: str
-    shortest_abbreviation: str  # that was unambiguous in that release
-    current_name: str
 
 
 def add_command(

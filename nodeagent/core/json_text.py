@@ -19,6 +19,12 @@ from nodeagent.core.file_limits import MAX_LEVELS
 MAX_DIGITS = 19  # as many as 64 bits can need
 MAX_TIME_S = 1e11  # about 3,000 years after 1970; a later time is invalid
 
+_TOO_DEEP = f"more than {MAX_LEVELS} levels of objects and arrays"
+_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")  # paired or not
+
+
+_STRING_OR_BRACKET = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]', re.DOTALL)
+
 PairsHook = Callable[[list[tuple[str, Any]]], dict[str, Any]]  # as `object_pairs_hook` of json
 
 
@@ -59,13 +65,6 @@ def parse_response(text: str) -> Any:
         return json.loads(text)
     except RecursionError:
         return json.loads(_without_deep_parts(text))
-
-
-_TOO_DEEP = f"more than {MAX_LEVELS} levels of objects and arrays"
-_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")  # paired or not
-
-
-_STRING_OR_BRACKET = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]', re.DOTALL)
 
 
 def _without_deep_parts(text: str) -> str:

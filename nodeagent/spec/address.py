@@ -54,6 +54,13 @@ class NoAddress(HostError):
         super().__init__("find", "this node's cluster address", cause)
 
 
+@frozen_dataclass
+class _RecordedAddress:
+    """The one field of identity.json that is needed here."""
+
+    address: str = ""
+
+
 def node_address(spec: Spec, host: Host) -> str:
     """Return this node's cluster address; raises NoAddress.
 
@@ -120,13 +127,6 @@ def subnet_containing(address: str, interfaces: Interfaces) -> IPv4Network:
 def _format_addresses(entries: Interfaces) -> str:
     """Return `10.10.0.11 (eth1), 10.20.0.11 (eth2)`."""
     return ", ".join(f"{_ip(entry)} ({entry.name})" for entry in entries)
-
-
-@frozen_dataclass
-class _RecordedAddress:
-    """The one field of identity.json that is needed here."""
-
-    address: str = ""
 
 
 def pinned_address(

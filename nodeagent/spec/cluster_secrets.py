@@ -77,6 +77,16 @@ class WorkerSecrets:
 Secrets = ServerSecrets | WorkerSecrets
 
 
+@frozen_dataclass
+class DerivedKeys:
+    """The keys that are derived from a node's secrets."""
+
+    gossip: tuple[Secret, ...]  # all that are accepted; the first is in use
+    enrolment: Secret
+    generation: str
+    server_token: Secret | None = None  # only on servers; it has all permissions in Consul
+
+
 def new(pki: Pki, now: float) -> ServerSecrets:
     """Make the secrets of a new cluster."""
     cluster_key = pki.seed()
@@ -125,16 +135,6 @@ def token_generation(pki: Pki, seed: Secret) -> str:
     return pki.derive(seed, "generation", 4).hex()
 
 
-@frozen_dataclass
-class DerivedKeys:
-    """The keys that are derived from a node's secrets."""
-
-    gossip: tuple[Secret, ...]  # all that are accepted; the first is in use
-    enrolment: Secret
-    generation: str
-    server_token: Secret | None = None  # only on servers; it has all permissions in Consul
-
-
 def derive_keys(secrets: Secrets, pki: Pki) -> DerivedKeys:
     """Derive the keys that this node uses.
 
@@ -176,6 +176,15 @@ def unseal(server: ServerSecrets, sealed: str, pki: Pki) -> Secret | None:
 # -- a node's own tokens
 
 
+@dataclass(frozen=True, repr=False)
+class _StoredNodeTokens:
+    """`NodeTokens` as its file has them, in plain text."""
+
+    recovery: str
+    tokens: Mapping[str, str]
+    in_use: str
+
+
 @frozen_dataclass
 class NodeTokens:
     """The tokens that a node generates for itself, and that no other node has."""
@@ -198,15 +207,6 @@ class NodeTokens:
         tokens = {generation: token.reveal() for generation, token in self.tokens.items()}
         stored = _StoredNodeTokens(self.recovery.reveal(), tokens, self.in_use)
         return Secret(json_records.dump(stored) + "\n")
-
-
-@dataclass(frozen=True, repr=False)
-class _StoredNodeTokens:
-    """`NodeTokens` as its file has them, in plain text."""
-
-    recovery: str
-    tokens: Mapping[str, str]
-    in_use: str
 
 
 def node_token(generated_token: Secret, node: str) -> Secret:
@@ -291,6 +291,25 @@ def pem_blocks(pem: str, kind: str) -> tuple[str, ...]:
 # People copy that file by hand, so the errors say exactly what is wrong, but never show a value.
 
 
+# New keys would not match a running cluster, so these hints do not suggest `nodeagent secrets new`.
+_COPY_HINTS: Mapping[Role, str] = {
+    "server": f"copy it again, from where you keep it or from {paths.SECRETS} of another server",
+    "worker": (
+        f"copy it again, from {paths.SECRETS} of another worker or from new user-data for workers"
+    ),
+}
+
+
+class _InvalidSecrets(Exception):
+    """One problem in the text; `path` names the key, and is "" for the text as a whole."""
+
+    def __init__(self, path: str, message: str, hint: str = "") -> None:
+        super().__init__(message)
+        self.path = path
+        self.message = message
+        self.hint = hint
+
+
 def dump(secrets: Secrets) -> Secret:
     """Return the file's text, which `parse` reads back to the same secrets."""
     data: JsonObject = {}
@@ -354,15 +373,6 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
     raise SpecError((problem,))
 
 
-# New keys would not match a running cluster, so these hints do not suggest `nodeagent secrets new`.
-_COPY_HINTS: Mapping[Role, str] = {
-    "server": f"copy it again, from where you keep it or from {paths.SECRETS} of another server",
-    "worker": (
-        f"copy it again, from {paths.SECRETS} of another worker or from new user-data for workers"
-    ),
-}
-
-
 def parse(text: str, file: str, role: Role, pki: Pki) -> Secrets:
     """Read the secrets of a server or a worker from a text, as Files.read returns it.
 
@@ -391,16 +401,6 @@ def parse(text: str, file: str, role: Role, pki: Pki) -> Secrets:
     problem = Problem(file, line, path, message, hint)
     # `from None`, or a traceback would show the text that was being read.
     raise SpecError((problem,)) from None
-
-
-class _InvalidSecrets(Exception):
-    """One problem in the text; `path` names the key, and is "" for the text as a whole."""
-
-    def __init__(self, path: str, message: str, hint: str = "") -> None:
-        super().__init__(message)
-        self.path = path
-        self.message = message
-        self.hint = hint
 
 
 def _parse_object(text: str, role: Role) -> JsonObject:

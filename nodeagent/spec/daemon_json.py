@@ -31,6 +31,8 @@ from nodeagent.spec.engine_options import KEY_BY_FLAG, LOG_OPTIONS
 from nodeagent.spec.keys import Engine, Log
 
 Options = dict[str, Any]  # by their keys in daemon.json
+FlagValues = Mapping[str, Sequence[str]]  # all values of each flag, by its key in daemon.json
+Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
@@ -91,6 +93,17 @@ OVERLAY_MTU = f"{_NETWORK_OPTS} overlay {DRIVER_MTU}"
 
 
 @frozen_dataclass
+class DockerdFlag:
+    """An option that the Engine's unit gives on the command line."""
+
+    values: tuple[str, ...]  # one for each time that it is given
+    source_file: str  # the file that sets it: a unit file, or an environment file
+
+
+Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
+
+
+@frozen_dataclass
 class EngineOptionsRecord:
     """What this program did to daemon.json, stored in `paths.ENGINE_RECORD`.
 
@@ -142,6 +155,27 @@ class EngineOptionsRecord:
         is_in_newest = key in self.options and self.options[key] == value
         is_in_earlier = key in self.previous_options and self.previous_options[key] == value
         return is_in_newest or is_in_earlier
+
+
+@frozen_dataclass
+class MergeResult:
+    """The new content of daemon.json, or a conflict between the owner's options and the spec."""
+
+    options: Options
+    conflict: str = ""  # a message that names both sources; "" if there is no conflict
+    fix: str = ""
+    conflicting_key: str = ""  # the option that the owner has set differently
+
+
+@frozen_dataclass
+class _Desired:
+    """The desired value of an option, before the owner's options are considered."""
+
+    value: Any
+    is_required: bool  # if not, the owner's value wins, from the file or the command line
+
+
+_DesiredOptions = dict[str, _Desired]  # by their flat names
 
 
 def digest(*texts: str | None) -> str:
@@ -289,27 +323,6 @@ def classic_swarm_options(address: str, *, has_store: bool) -> Options:
         options["cluster-store"] = CLUSTER_STORE_URL
         options["cluster-advertise"] = f"{address}:{port_numbers.ENGINE_PORT}"
     return options
-
-
-@frozen_dataclass
-class MergeResult:
-    """The new content of daemon.json, or a conflict between the owner's options and the spec."""
-
-    options: Options
-    conflict: str = ""  # a message that names both sources; "" if there is no conflict
-    fix: str = ""
-    conflicting_key: str = ""  # the option that the owner has set differently
-
-
-@frozen_dataclass
-class _Desired:
-    """The desired value of an option, before the owner's options are considered."""
-
-    value: Any
-    is_required: bool  # if not, the owner's value wins, from the file or the command line
-
-
-_DesiredOptions = dict[str, _Desired]  # by their flat names
 
 
 def _as_desired(options: Options, *, is_required: bool) -> _DesiredOptions:
@@ -545,8 +558,6 @@ def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> b
 
 # -- Parses the flags on dockerd's command line into options, under their names in daemon.json.
 
-FlagValues = Mapping[str, Sequence[str]]  # all values of each flag, by its key in daemon.json
-Command = Sequence[CommandWord]  # the command line in the Engine's unit
 SHORT_FLAGS = {
     "H": "hosts",
     "D": "debug",
@@ -558,17 +569,6 @@ SHORT_FLAGS = {
     "g": "data-root",
     "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still accept
 }
-
-
-@frozen_dataclass
-class DockerdFlag:
-    """An option that the Engine's unit gives on the command line."""
-
-    values: tuple[str, ...]  # one for each time that it is given
-    source_file: str  # the file that sets it: a unit file, or an environment file
-
-
-Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
 
 
 def parse_flags(command: Command) -> Flags:

@@ -14,10 +14,25 @@ from nodeagent.core.errors import SpecError
 from nodeagent.spec import document, spec
 from nodeagent.spec.keys import Cluster
 
-# -- Changes settings in the text of a spec, and keeps its comments, its order and its layout.
-#
-# The text is edited at the positions that PyYAML reports. The result is read back, and where it
-# does not mean what it should (anchors can do that), the whole spec is written anew instead.
+Key = tuple[str, ...]  # the path to a setting, such as ("engine", "options", "debug")
+Settings = Mapping[Key, Any]  # without those that have their default; no value is None
+
+# Sections go no deeper than the keys of daemon.json, whose values are compared as a whole.
+MAX_DEPTH = 3
+
+
+class _Dumper(yaml.SafeDumper):
+    """Writes lists on one line, as the manual does."""
+
+
+def _represent_list(dumper: _Dumper, items: list[Any]) -> yaml.Node:
+    return dumper.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
+
+
+_Dumper.add_representer(list, _represent_list)
+
+
+# -- Editing the text
 
 
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
@@ -119,28 +134,11 @@ def _end_of_line(text: str, node: yaml.Node) -> int:
     return text.index("\n", _last_node(node).end_mark.index - 1) + 1
 
 
-class _Dumper(yaml.SafeDumper):
-    """Writes lists on one line, as the manual does."""
-
-
-def _represent_list(dumper: _Dumper, items: list[Any]) -> yaml.Node:
-    return dumper.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
-
-
-_Dumper.add_representer(list, _represent_list)
-
-
 def _dump(content: dict[str, Any]) -> str:
     return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
 
 # -- A spec as a flat mapping of settings, in which two specs can be compared key by key.
-
-Key = tuple[str, ...]  # the path to a setting, such as ("engine", "options", "debug")
-Settings = Mapping[Key, Any]  # without those that have their default; no value is None
-
-# Sections go no deeper than the keys of daemon.json, whose values are compared as a whole.
-MAX_DEPTH = 3
 
 
 def flatten(cluster: Cluster) -> dict[Key, Any]:

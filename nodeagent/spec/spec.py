@@ -40,6 +40,8 @@ from nodeagent.spec.value_types import allowed_labels
 
 Role = Literal["server", "worker"]
 T = TypeVar("T")
+KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
+AddProblem = Callable[[str, str, str], None]  # takes a key's path, a message and a hint
 
 
 @frozen_dataclass(kw_only=True)
@@ -66,203 +68,13 @@ class Spec(Cluster):
         return self.machine == "disposable" and not self.is_server
 
 
-def load(path: Path, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
-    """Read a `Spec` or `Cluster` from a YAML file; `-` is standard input.
-
-    Raises SpecError with all problems of the file, each with its line.
-    """
-    text = document.read(path)
-    kind: Any = as_  # mypy does not consider a type hashable
-    return typing.cast(T, _parse_cached(text, input_file.display_name(path), kind, default_image))
-
-
-def parse(text: str, file: str, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
-    """Read a `Spec` or `Cluster` from YAML text; `file` is its name for error messages.
-
-    `default_image` is for a cluster file that names no image of Consul.
-    Raises SpecError with all problems of the text, each with its line.
-    """
-    return parse_with(Reader(file), text, as_, default_image)
-
-
-def parse_with(reader: Reader, text: str, as_: type[T], default_image: str) -> T:
-    """Like `parse`, with a new reader that the caller can then ask for the lines of keys."""
-    try:
-        result = reader.read(text, as_)
-        _check_log_options(reader)
-        if result is not None:
-            _check_combinations(result, reader.add_problem)
-    except SpecError as error:
-        reader.problems += error.problems
-    if reader.problems:
-        raise SpecError(tuple(reader.problems))
-    if as_ is Cluster and "consul.image" not in reader.lines:
-        result = with_consul_image(result, default_image)
-    if as_ is Cluster and "worker_labels" not in reader.lines:
-        result = _with_worker_labels(result)
-    return typing.cast(T, result)
-
-
-_parse_cached = functools.lru_cache(maxsize=2)(parse)  # the agent reads the same text each round
-
-
-def with_consul_image(cluster: Cluster, image: str) -> Cluster:
-    """Return the cluster with this Consul image, unless it gets its image from an archive."""
-    if cluster.consul.archive:
-        return cluster
-    consul = dataclasses.replace(cluster.consul, image=image)
-    return dataclasses.replace(cluster, consul=consul)
-
-
-def for_role(cluster: Cluster, role: Role) -> Spec:
-    """Return the spec of a node with this role.
-
-    A worker gets neither of the owner's commands: it never runs them, and they may have a password.
-    """
-    values = {field.name: getattr(cluster, field.name) for field in dataclasses.fields(Cluster)}
-    if role == "worker":
-        values["backups"] = dataclasses.replace(cluster.backups, before=None, send=None)
-    return Spec(**values, role=role)
-
-
-def _with_worker_labels(cluster: Cluster) -> Cluster:
-    """Return the cluster with its own `labels` as the ones that workers may give themselves."""
-    return dataclasses.replace(cluster, worker_labels=allowed_labels(cluster.labels))
-
-
-def dump(spec: Any) -> dict[str, Any]:
-    """Return a spec, or a section of one, as plain data.
-
-    Defaults are left out. `parse` reads the rest back to the same spec.
-    """
-    data = {}
-    for field in dataclasses.fields(spec):
-        value = getattr(spec, field.name)
-        if value == field.default:
-            continue
-        if dataclasses.is_dataclass(value):
-            data[field.name] = dump(value)
-        else:
-            data[field.name] = tuple_as_list(value)
-    return data
-
-
-def tuple_as_list(value: Any) -> Any:
-    """Convert a tuple to a list for YAML and JSON; return any other value unchanged."""
-    return list(value) if isinstance(value, tuple) else value
-
-
 #: A spec with everything filled in that node.yaml leaves to the machine: its address, the
 #: provider's metadata, and what runs its Consul. Steps take this type, and
 #: `agent/steps/node_spec.py` returns it.
 NodeSpec = NewType("NodeSpec", Spec)
 
 
-# -- Refuses a spec whose keys contradict each other, or that lacks a key which another needs.
-
-
-def _check_log_options(reader: Reader) -> None:
-    """Check that logging is configured in one place, also in a text that has other problems."""
-    if "engine.log" not in reader.sections:
-        return
-    hint = f"keep one of the two; engine.log is on line {reader.lines['engine.log']}"
-    for key in engine_options.LOG_OPTIONS:
-        if key in reader.engine_options:
-            line = reader.lines[f"engine.options.{key}"]
-            reader.add_problem("engine.options", f"{key} contradicts engine.log", hint, line)
-
-
-AddProblem = Callable[[str, str, str], None]  # takes a key's path, a message and a hint
-
-
-def _check_combinations(spec: Cluster, add_problem: AddProblem) -> None:
-    """Check the rules of a `Spec` or a `Cluster` that involve more than one key."""
-    role = getattr(spec, "role", None)  # a cluster file has none
-    if not spec.join and role == "worker":
-        hint = "list their addresses or a DNS name"
-        add_problem("join", "found nothing; the servers cannot be found", hint)
-    # Servers give new machines the archive of Consul's image, so its digest is enough.
-    is_image = spec.consul.runtime == "container"
-    _check_archive("consul", spec.consul, add_problem, is_served_by_servers=is_image)
-    _check_archive("swarm", spec.swarm, add_problem, is_served_by_servers=False)
-    if role is not None:
-        _check_archive("restore", spec.restore, add_problem, is_served_by_servers=True)
-    if spec.swarm.mode == "classic" and not spec.is_secured:
-        hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
-        add_problem("swarm.mode", "is classic, which needs security", hint)
-    if spec.consul.port_offset and spec.swarm.mode != "native":
-        hint = "a classic Swarm expects Consul on the usual port: add `swarm: {mode: native}`"
-        add_problem("consul.port_offset", "needs a native Swarm", hint)
-    _check_agent(spec.agent, spec.join, add_problem)
-    if spec.ports.networks and spec.ports.public is None:
-        hint = "list the ports that everybody is to reach, or write `public: []` for none"
-        add_problem("ports", "needs ports.public", hint)
-    if spec.ports.is_cluster_closed:
-        _check_closed_ports(spec, add_problem)
-    if spec.network.is_encrypted:
-        _check_secured_and_native("network.encryption", spec, add_problem)
-    if spec.backups.volumes.repository:
-        _check_secured_and_native("backups.volumes", spec, add_problem)
-    if spec.updates != Updates() and spec.updates.window is None:
-        hint = "give the hours in which nodes may be updated, such as 02:00-05:00, or never"
-        add_problem("updates", "needs updates.window", hint)
-
-
-def _check_secured_and_native(key: str, spec: Cluster, add_problem: AddProblem) -> None:
-    if not spec.is_secured:
-        add_problem(key, "needs security", "leave `security` out")
-    if spec.swarm.mode == "classic":
-        add_problem(key, "needs a native Swarm", "leave it out, or `swarm.mode`")
-
-
-def _check_closed_ports(spec: Cluster, add_problem: AddProblem) -> None:
-    """Check that a new machine can port-knock: it needs the gossip key and a server's address."""
-    if not spec.is_secured:
-        hint = "nodes prove themselves by the gossip key: leave `security` out"
-        add_problem("ports.cluster", "is closed, which needs security", hint)
-    if spec.join and not server_names(spec.join):
-        hint = "add a server's address or DNS name to `join`"
-        add_problem("ports.cluster", "is closed, and only Consul can resolve `join`", hint)
-
-
-def _check_archive(
-    section: str,
-    source: Consul | Swarm | Restore,
-    add_problem: AddProblem,
-    *,
-    is_served_by_servers: bool,
-) -> None:
-    """Check that an archive has a digest, and a digest an archive unless the servers serve it."""
-    if source.archive and not source.sha256:
-        hint = f"sha256sum {source.archive}"
-        add_problem(f"{section}.archive", f"needs {section}.sha256 as well", hint)
-    if source.sha256 and not source.archive and not is_served_by_servers:
-        hint = "name the file it belongs to"
-        add_problem(f"{section}.sha256", f"needs {section}.archive as well", hint)
-
-
-def _check_agent(agent: Agent, join: tuple[str, ...], add_problem: AddProblem) -> None:
-    """Check that there is one source for nodeagent, and all that it needs."""
-    if (agent.url or agent.sha256) and agent.package:
-        file_key = "url" if agent.url else "sha256"
-        add_problem("agent", f"both {file_key} and package are given", "keep one")
-    is_file_from_servers = bool(agent.sha256) and not agent.url
-    if is_file_from_servers and not server_names(join):
-        hint = "name a server there, or the file's url here"
-        add_problem("agent.sha256", "needs a server in `join` that gives the file", hint)
-    if agent.index and not agent.package:
-        add_problem("agent.index", "needs agent.package as well", "name what to install from it")
-
-
-# -- Turns the YAML of a spec into dataclasses, and finds every mistake in it.
-#
-# The fields of the dataclass (`keys_and_defaults/`) define the keys. The metadata of each field has
-# a `kind`, the `ValueType` that validates its value, and a `doc`, which describes the key. A `kind`
-# that is itself a dataclass stands for a section of keys.
-#
-# The reader works on YAML nodes instead of Python values, because only nodes have line numbers.
-
-KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
+# -- The YAML reader
 
 
 class Reader:
@@ -434,3 +246,185 @@ def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
         return typo
     known_keys = ", ".join(known)
     return value_types.did_you_mean(name, known) or f"known: {known_keys}"
+
+
+# -- Loading and dumping
+
+
+def load(path: Path, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
+    """Read a `Spec` or `Cluster` from a YAML file; `-` is standard input.
+
+    Raises SpecError with all problems of the file, each with its line.
+    """
+    text = document.read(path)
+    kind: Any = as_  # mypy does not consider a type hashable
+    return typing.cast(T, _parse_cached(text, input_file.display_name(path), kind, default_image))
+
+
+def parse(text: str, file: str, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
+    """Read a `Spec` or `Cluster` from YAML text; `file` is its name for error messages.
+
+    `default_image` is for a cluster file that names no image of Consul.
+    Raises SpecError with all problems of the text, each with its line.
+    """
+    return parse_with(Reader(file), text, as_, default_image)
+
+
+def parse_with(reader: Reader, text: str, as_: type[T], default_image: str) -> T:
+    """Like `parse`, with a new reader that the caller can then ask for the lines of keys."""
+    try:
+        result = reader.read(text, as_)
+        _check_log_options(reader)
+        if result is not None:
+            _check_combinations(result, reader.add_problem)
+    except SpecError as error:
+        reader.problems += error.problems
+    if reader.problems:
+        raise SpecError(tuple(reader.problems))
+    if as_ is Cluster and "consul.image" not in reader.lines:
+        result = with_consul_image(result, default_image)
+    if as_ is Cluster and "worker_labels" not in reader.lines:
+        result = _with_worker_labels(result)
+    return typing.cast(T, result)
+
+
+_parse_cached = functools.lru_cache(maxsize=2)(parse)  # the agent reads the same text each round
+
+
+def with_consul_image(cluster: Cluster, image: str) -> Cluster:
+    """Return the cluster with this Consul image, unless it gets its image from an archive."""
+    if cluster.consul.archive:
+        return cluster
+    consul = dataclasses.replace(cluster.consul, image=image)
+    return dataclasses.replace(cluster, consul=consul)
+
+
+def for_role(cluster: Cluster, role: Role) -> Spec:
+    """Return the spec of a node with this role.
+
+    A worker gets neither of the owner's commands: it never runs them, and they may have a password.
+    """
+    values = {field.name: getattr(cluster, field.name) for field in dataclasses.fields(Cluster)}
+    if role == "worker":
+        values["backups"] = dataclasses.replace(cluster.backups, before=None, send=None)
+    return Spec(**values, role=role)
+
+
+def _with_worker_labels(cluster: Cluster) -> Cluster:
+    """Return the cluster with its own `labels` as the ones that workers may give themselves."""
+    return dataclasses.replace(cluster, worker_labels=allowed_labels(cluster.labels))
+
+
+def dump(spec: Any) -> dict[str, Any]:
+    """Return a spec, or a section of one, as plain data.
+
+    Defaults are left out. `parse` reads the rest back to the same spec.
+    """
+    data = {}
+    for field in dataclasses.fields(spec):
+        value = getattr(spec, field.name)
+        if value == field.default:
+            continue
+        if dataclasses.is_dataclass(value):
+            data[field.name] = dump(value)
+        else:
+            data[field.name] = tuple_as_list(value)
+    return data
+
+
+def tuple_as_list(value: Any) -> Any:
+    """Convert a tuple to a list for YAML and JSON; return any other value unchanged."""
+    return list(value) if isinstance(value, tuple) else value
+
+
+# -- Refuses a spec whose keys contradict each other, or that lacks a key which another needs.
+
+
+def _check_log_options(reader: Reader) -> None:
+    """Check that logging is configured in one place, also in a text that has other problems."""
+    if "engine.log" not in reader.sections:
+        return
+    hint = f"keep one of the two; engine.log is on line {reader.lines['engine.log']}"
+    for key in engine_options.LOG_OPTIONS:
+        if key in reader.engine_options:
+            line = reader.lines[f"engine.options.{key}"]
+            reader.add_problem("engine.options", f"{key} contradicts engine.log", hint, line)
+
+
+def _check_combinations(spec: Cluster, add_problem: AddProblem) -> None:
+    """Check the rules of a `Spec` or a `Cluster` that involve more than one key."""
+    role = getattr(spec, "role", None)  # a cluster file has none
+    if not spec.join and role == "worker":
+        hint = "list their addresses or a DNS name"
+        add_problem("join", "found nothing; the servers cannot be found", hint)
+    # Servers give new machines the archive of Consul's image, so its digest is enough.
+    is_image = spec.consul.runtime == "container"
+    _check_archive("consul", spec.consul, add_problem, is_served_by_servers=is_image)
+    _check_archive("swarm", spec.swarm, add_problem, is_served_by_servers=False)
+    if role is not None:
+        _check_archive("restore", spec.restore, add_problem, is_served_by_servers=True)
+    if spec.swarm.mode == "classic" and not spec.is_secured:
+        hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
+        add_problem("swarm.mode", "is classic, which needs security", hint)
+    if spec.consul.port_offset and spec.swarm.mode != "native":
+        hint = "a classic Swarm expects Consul on the usual port: add `swarm: {mode: native}`"
+        add_problem("consul.port_offset", "needs a native Swarm", hint)
+    _check_agent(spec.agent, spec.join, add_problem)
+    if spec.ports.networks and spec.ports.public is None:
+        hint = "list the ports that everybody is to reach, or write `public: []` for none"
+        add_problem("ports", "needs ports.public", hint)
+    if spec.ports.is_cluster_closed:
+        _check_closed_ports(spec, add_problem)
+    if spec.network.is_encrypted:
+        _check_secured_and_native("network.encryption", spec, add_problem)
+    if spec.backups.volumes.repository:
+        _check_secured_and_native("backups.volumes", spec, add_problem)
+    if spec.updates != Updates() and spec.updates.window is None:
+        hint = "give the hours in which nodes may be updated, such as 02:00-05:00, or never"
+        add_problem("updates", "needs updates.window", hint)
+
+
+def _check_secured_and_native(key: str, spec: Cluster, add_problem: AddProblem) -> None:
+    if not spec.is_secured:
+        add_problem(key, "needs security", "leave `security` out")
+    if spec.swarm.mode == "classic":
+        add_problem(key, "needs a native Swarm", "leave it out, or `swarm.mode`")
+
+
+def _check_closed_ports(spec: Cluster, add_problem: AddProblem) -> None:
+    """Check that a new machine can port-knock: it needs the gossip key and a server's address."""
+    if not spec.is_secured:
+        hint = "nodes prove themselves by the gossip key: leave `security` out"
+        add_problem("ports.cluster", "is closed, which needs security", hint)
+    if spec.join and not server_names(spec.join):
+        hint = "add a server's address or DNS name to `join`"
+        add_problem("ports.cluster", "is closed, and only Consul can resolve `join`", hint)
+
+
+def _check_archive(
+    section: str,
+    source: Consul | Swarm | Restore,
+    add_problem: AddProblem,
+    *,
+    is_served_by_servers: bool,
+) -> None:
+    """Check that an archive has a digest, and a digest an archive unless the servers serve it."""
+    if source.archive and not source.sha256:
+        hint = f"sha256sum {source.archive}"
+        add_problem(f"{section}.archive", f"needs {section}.sha256 as well", hint)
+    if source.sha256 and not source.archive and not is_served_by_servers:
+        hint = "name the file it belongs to"
+        add_problem(f"{section}.sha256", f"needs {section}.archive as well", hint)
+
+
+def _check_agent(agent: Agent, join: tuple[str, ...], add_problem: AddProblem) -> None:
+    """Check that there is one source for nodeagent, and all that it needs."""
+    if (agent.url or agent.sha256) and agent.package:
+        file_key = "url" if agent.url else "sha256"
+        add_problem("agent", f"both {file_key} and package are given", "keep one")
+    is_file_from_servers = bool(agent.sha256) and not agent.url
+    if is_file_from_servers and not server_names(join):
+        hint = "name a server there, or the file's url here"
+        add_problem("agent.sha256", "needs a server in `join` that gives the file", hint)
+    if agent.index and not agent.package:
+        add_problem("agent.index", "needs agent.package as well", "name what to install from it")

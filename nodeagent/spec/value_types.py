@@ -23,6 +23,12 @@ NODE_NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _NUMBER = "^[1-9][0-9]{0,3}$"
 
 
+# Values that stand for what the provider's metadata service says of each machine: see address.py.
+METADATA_PRIVATE = "metadata:private"
+METADATA_REGION = "metadata:region"
+AUTO_PUBLIC = "auto:public"  # the machine's one address outside private networks: see address.py
+
+
 @frozen_dataclass
 class ValueType:
     """The values that a key allows.
@@ -77,6 +83,32 @@ class ValueType:
         if not re.fullmatch(pattern, value):
             return self.mismatch_hint(value)
         return self.rule(value)
+
+
+def did_you_mean(text: str, words: Iterable[str]) -> str:
+    """Return a "did you mean" hint with the closest of the words; "" if none is close."""
+    import difflib  # only a mistake needs it
+
+    close_words = difflib.get_close_matches(text, list(words), n=1)
+    if not close_words:
+        return ""
+    return f"did you mean {close_words[0]}?"
+
+
+def format_value(value: Any) -> str:
+    """Return a value as the operator would recognise it, in one line of at most 60 characters."""
+    if value is None:
+        return "nothing"
+    if isinstance(value, bool):
+        return str(value).lower()
+    text = repr(value) if str(value).isprintable() else ascii(value)
+    if isinstance(value, list):
+        text = f"a list: {text}"
+    elif isinstance(value, dict):
+        text = f"a mapping: {text}"
+    if len(text) > 60:
+        return text[:57] + "..."
+    return text
 
 
 def string_matching(pattern: str, expected: str) -> ValueType:
@@ -135,12 +167,6 @@ def _digest_hint(text: str) -> str:
         position = wrong_character.start() + 1
         return f"character {position} is {format_value(wrong_character[0])}"
     return f"these are {len(digits)}"
-
-
-# Values that stand for what the provider's metadata service says of each machine: see address.py.
-METADATA_PRIVATE = "metadata:private"
-METADATA_REGION = "metadata:region"
-AUTO_PUBLIC = "auto:public"  # the machine's one address outside private networks: see address.py
 
 
 def _network_hint(text: str) -> str | None:
@@ -208,32 +234,6 @@ SIZE = ValueType(
     {"type": "string", "pattern": r"^(?:[1-9][0-9]* ?[kmgKMG](i?[bB])?)$"},
     normalize=_normalize_size,
 )
-
-
-def did_you_mean(text: str, words: Iterable[str]) -> str:
-    """Return a "did you mean" hint with the closest of the words; "" if none is close."""
-    import difflib  # only a mistake needs it
-
-    close_words = difflib.get_close_matches(text, list(words), n=1)
-    if not close_words:
-        return ""
-    return f"did you mean {close_words[0]}?"
-
-
-def format_value(value: Any) -> str:
-    """Return a value as the operator would recognise it, in one line of at most 60 characters."""
-    if value is None:
-        return "nothing"
-    if isinstance(value, bool):
-        return str(value).lower()
-    text = repr(value) if str(value).isprintable() else ascii(value)
-    if isinstance(value, list):
-        text = f"a list: {text}"
-    elif isinstance(value, dict):
-        text = f"a mapping: {text}"
-    if len(text) > 60:
-        return text[:57] + "..."
-    return text
 
 
 NETWORKS = list_of(NETWORK, "a list of networks such as 192.0.2.0/24")

@@ -11,7 +11,7 @@ import pytest
 from nodeagent.agent import status, timeline
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.commands import timeline as timeline_verb
+from nodeagent.commands import timeline_chart
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Files
 from nodeagent.shared.reports import node_status
@@ -31,7 +31,9 @@ def timeline_shown(files: Files) -> str:
     boots = timeline.read(files)
     if not boots:
         return ""
-    return timeline_verb.text_chart(boots, 80, Paint(is_on=False)) + timeline_verb.svg_chart(boots)
+    return timeline_chart.text_chart(boots, 80, Paint(is_on=False)) + timeline_chart.svg_chart(
+        boots
+    )
 
 
 SHOWN: dict[Path, Callable[[Files], str]] = {

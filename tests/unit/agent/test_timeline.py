@@ -19,7 +19,7 @@ from nodeagent.agent.converge.cycle import Cycle, StepResult, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.timeline import MAX_BOOTS, MAX_MESSAGE_LENGTH, MAX_PHASES, Boot, Timeline
 from nodeagent.cli import main
-from nodeagent.commands.timeline import svg_chart, text_chart
+from nodeagent.commands.timeline_chart import svg_chart, text_chart
 from nodeagent.core import paths
 from nodeagent.core.control_characters import sanitize
 from nodeagent.core.errors import Exit, HostError
