@@ -40,17 +40,16 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.cluster_secrets import (
     EngineAuthority,
-    EngineRequest,
     ServerSecrets,
     engine_authorities,
     engine_secret,
     engine_token,
     pem_blocks,
-    request_id,
     unseal,
 )
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
+from nodeagent.spec.worker_requests import EngineRequest, request_id
 
 
 @frozen_dataclass

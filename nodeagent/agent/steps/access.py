@@ -43,16 +43,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import node_address
-from nodeagent.spec.cluster_secrets import (
-    ADMITTED,
-    NodeTokens,
-    ServerSecrets,
-    TokenRequest,
-    WorkerSecrets,
-    request_id,
-)
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 
 ADMISSION_POLL_S = 0.1  # a server takes at least as long to unseal a request and create the token
 

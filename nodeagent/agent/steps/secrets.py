@@ -35,14 +35,13 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import (
     DerivedKeys,
-    EngineRequest,
     NodeTokens,
     Secrets,
     ServerSecrets,
-    TokenRequest,
     WorkerSecrets,
 )
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.worker_requests import EngineRequest, TokenRequest
 
 _CONSUL_FILES = (
     paths.CONSUL_AUTHORITIES,

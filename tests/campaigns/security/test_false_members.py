@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.core.errors import Secret
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import ADMITTED
+from nodeagent.spec.worker_requests import ADMITTED
 from tests.lab.clusters import cluster
 from tests.lab.observers.secret_searches import (
     MANAGER_TOKEN,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.pki.local_pki import LocalPki
-from nodeagent.spec.cluster_secrets import TokenRequest, request_id
+from nodeagent.spec.worker_requests import TokenRequest, request_id
 from tests.lab.clusters import cluster
 from tests.lab.observers.secret_searches import PREFIX, TOKENS, UUID, as_server, ask, store
 from tests.lab.rig.host import Waiting, wait_until

@@ -19,7 +19,7 @@ from nodeagent.machine.consul.client import CHECK_META_KEY, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.cluster_secrets import TokenRequest
+from nodeagent.spec.worker_requests import TokenRequest
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import (
     FIELDS,

@@ -30,8 +30,9 @@ from nodeagent.machine.model import Container
 from nodeagent.machine.swarm.nodes import NodeDescription
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.spec.cluster_secrets import EngineRequest, NodeTokens, ServerSecrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
+from nodeagent.spec.worker_requests import EngineRequest
 from tests.unit.fakes import World, make_spec
 
 ROOT = Path(__file__).parents[3]

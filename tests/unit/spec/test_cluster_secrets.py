@@ -14,15 +14,9 @@ import pytest
 
 from nodeagent.core.errors import Exit, Secret, SpecError
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import (
-    ADMITTED,
-    NodeTokens,
-    ServerSecrets,
-    TokenRequest,
-    WorkerSecrets,
-    request_id,
-)
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import Role
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from tests.unit.fakes import NOW, PKI, make_spec, server_secrets, worker_secrets
 
 SERVER, WORKER = server_secrets(), worker_secrets()

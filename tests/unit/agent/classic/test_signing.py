@@ -28,13 +28,8 @@ from nodeagent.machine.model import Entry, Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import (
-    PURPOSES,
-    EngineRequest,
-    NodeTokens,
-    ServerSecrets,
-    request_id,
-)
+from nodeagent.spec.cluster_secrets import PURPOSES, NodeTokens, ServerSecrets
+from nodeagent.spec.worker_requests import EngineRequest, request_id
 from tests.unit.agent.classic.test_port import SPREAD
 from tests.unit.agent.steps.test_access import denied
 from tests.unit.branches import Apply, Killed, killed_at_each_change

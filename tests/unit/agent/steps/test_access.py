@@ -22,13 +22,8 @@ from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, 
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import (
-    ADMITTED,
-    NodeTokens,
-    ServerSecrets,
-    TokenRequest,
-    request_id,
-)
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
     NOW,
