@@ -176,7 +176,7 @@ class Rotation:
         text = cluster_secrets.dump(new).reveal()
         entry = self._published_entry() or ABSENT
         op = Op("cas", self._secrets_key, text, index=entry.index)
-        # Otherwise keys that somebody else wrote after this command read them would be lost.
+        # Otherwise any keys that another rotation wrote after this command's read would be lost.
         is_latest = self._latest_secrets().serial <= old.serial
         if not (is_latest and self.host.consul.transact(op)):
             raise HostError("write", self._secrets_key, "somebody else is rotating keys now")

@@ -193,7 +193,7 @@ class KvKeys:
         return f"{self.prefix}volumes/repositories/{name}"
 
     def volume_restore(self, restore_id: str) -> str:
-        """Which volumes a node is to restore, or has restored."""
+        """Which volumes a node should restore, or has restored."""
         return f"{self.prefix}volumes/wanted/{restore_id}"
 
     def tunnel_report(self, node: str) -> str:

@@ -164,7 +164,7 @@ class FailurePublisher:
         return is_quiet and not record.failures and all(map(is_settled, suspects))
 
     def _read_due_at(self, suspects: Sequence[SwarmService]) -> float:
-        """Return when the tasks are to be read again."""
+        """Return when the tasks should be read again."""
         limit_s = MAX_INTERVAL_AFTER_EVENT_S if self._has_unread_event else MAX_INTERVAL_S
         if not all(map(is_suspect, suspects)):
             limit_s = MAX_INTERVAL_IF_RUNNING_S

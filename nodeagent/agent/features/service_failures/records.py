@@ -17,8 +17,7 @@ from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import is_secret_name, safe_line, shorten
 from nodeagent.machine.model import FileStatus, JsonObject
-from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.kv_keys import Name
+from nodeagent.shared.records.kv_keys import Name, to_json
 
 EXPIRY_S = 600.0  # an older record is ignored
 
@@ -95,7 +94,7 @@ class FailureRecord:
 
     def dump(self) -> str:
         """Return the record as JSON, with the two messages that earlier releases require."""
-        data = kv_keys.to_json(replace(self, has_only_names=True))
+        data = to_json(replace(self, has_only_names=True))
         for failure in data["failures"]:
             reason = failure["explanation"]
             failure["symptom"] = "is not as its spec wants it"
@@ -176,8 +175,8 @@ class TaskReport:
     is_unhealthy: bool = False  # the health check has used up its retries
     has_passed_health_check: bool = False  # the most recent check, even if it came too late
     health_start_period_s: int = 0  # of the service or else of the image
-    health_timeout_s: int = 0  # likewise
-    working_directory: str = ""  # likewise
+    health_timeout_s: int = 0  # of the service or else of the image
+    working_directory: str = ""  # of the service or else of the image
     health_address: str = ""  # the loopback address in the check's command: `localhost:80`
     # The TCP sockets of a task whose check had failed, as `0.0.0.0:80`; None if none was seen.
     listeners: tuple[str, ...] | None = None
@@ -228,7 +227,7 @@ class SwarmSnapshot:
     services: Sequence[JsonObject]  # all, with their numbers of tasks
     tasks: Sequence[JsonObject]  # all tasks of suspect services, and the running tasks of others
     nodes: Sequence[JsonObject]
-    networks: Sequence[JsonObject] = ()  # those of the Swarm
+    networks: Sequence[JsonObject] = ()  # the Swarm's networks
     reports: Mapping[str, TaskReport] = field(default_factory=dict)  # by the task's id
     # The last lines, by task id.
     log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -238,7 +237,7 @@ class SwarmSnapshot:
 class ExplanationRequest:
     """The input of the command `explain-failures`, whose output is a `FailureRecord`."""
 
-    services: Sequence[str]  # the names of those to explain
+    services: Sequence[str]  # the names of the services to explain
     state: SwarmSnapshot
 
 
