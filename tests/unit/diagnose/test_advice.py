@@ -29,7 +29,7 @@ from tests.unit.diagnose.cases.host import FULL_OF_LOGS, LOG, at, disk, underlay
 from tests.unit.diagnose.cases.units import STOPPED, unit
 from tests.unit.diagnose.test_diagnose import ALL, facts_of, judged
 
-# What only reads, or shows what it would do.
+# Commands that only read, or show what they would do.
 READ_ONLY = re.compile(
     r"(cat|cloud-id|date|df|dig|dmesg|du|findmnt|getent|grep|less|ls|ps|sha256sum|sort|ss|tail|top"
     r"|systemd-cgtop|apt-cache policy|apt-get update|cloud-init (schema|status)"
@@ -103,7 +103,7 @@ OPERATORS = {"&&", "||", ";", "|", "{", "}"}
 
 @dataclass(frozen=True)
 class Advice:
-    """What one finding has people type."""
+    """The commands that one finding tells people to type."""
 
     facts: Facts
     check: str
@@ -315,7 +315,7 @@ def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("mtu", [1400, 1450])
 def test_an_overlay_that_is_given_the_underlay_mtu_is_healthy(mtu: int) -> None:
-    """The Engine subtracts what VXLAN takes by itself."""
+    """The Engine subtracts VXLAN's overhead automatically."""
     changes = {
         "net.cards": at("cards", "host0", mtu=1450),
         "engine.file": at("options", **underlay_mtu_option(mtu)),
@@ -324,9 +324,9 @@ def test_an_overlay_that_is_given_the_underlay_mtu_is_healthy(mtu: int) -> None:
     assert diagnose.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
 
 
-# -- the agent's steps, whose advice `status` prints
+# -- Advice of the agent's steps
 
-# What loses something, or stops what runs.
+# Commands that lose data, or stop something that is running.
 DRASTIC = re.compile(r"\brm |prune|leave --force|kv delete|disable --now")
 CONDITION = re.compile(r"\bif\b|\bor leave\b|other consul\.runtime")
 REASONS = {

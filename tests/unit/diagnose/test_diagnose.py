@@ -56,7 +56,7 @@ ALL: tuple[Case, ...] = tuple(
 
 
 def healthy(role: str = "server") -> Facts:
-    """What a healthy machine of the lab was seen to be: `diagnose --bundle` takes it anew."""
+    """The facts of a healthy lab machine, as `diagnose --bundle` records them."""
     return Facts.load(json.loads((GOLDEN / f"facts.{role}.json").read_text("utf-8")))
 
 
@@ -277,7 +277,7 @@ def test_json_is_as_its_schema_says(case: Case, valid_entries: set[str]) -> None
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 @pytest.mark.parametrize("is_all", [False, True])
 def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
-    """But for long words, such as paths and quoted programs, which cannot be folded."""
+    """Except for long words, such as paths and quoted programs, which cannot be folded."""
     plain = diagnose_report.Paint(is_on=False)
     _, verdict = judged(case)
     said = diagnose_report.as_text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
@@ -427,7 +427,7 @@ def test_pending_work_of_a_new_nodes_agent_is_no_failure() -> None:
 
 
 def test_what_the_agent_repairs_in_its_next_round_is_no_failure_yet() -> None:
-    """By its status all was done. Containers ask a server that is gone with a file of systemd's."""
+    """All steps were done in its status. A systemd file is gone, and with it containers' DNS."""
     silent = Check("a.dns", "engine", "", yields(Finding(cause="no answer")))
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
 
@@ -486,7 +486,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
 
 
 def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
-    """What it had died of before has been fixed."""
+    """The cause of its earlier exit has been fixed."""
     keyring = 'Error starting agent: error="Failed to configure keyring: invalid character"'
     certificate = "Error loading TLS configuration: failed to find any PEM data in certificate"
     consul = down(f"==> {certificate}")
@@ -526,7 +526,7 @@ def test_a_machine_that_was_renamed_is_no_failed_member() -> None:
     assert is_blamed("10.10.99.99")
 
 
-def test_what_kept_consul_from_starting_is_over_when_it_was_started_anew() -> None:
+def test_what_kept_consul_from_starting_is_over_when_it_was_restarted() -> None:
     """It does not answer yet, and says nothing: the last error is the one before."""
     keyring = 'Error starting agent: error="Failed to configure keyring: invalid character"'
     consul = down(f"==> {keyring}", status="running")
@@ -542,7 +542,7 @@ def test_what_kept_consul_from_starting_is_over_when_it_was_started_anew() -> No
 
 
 def test_a_unit_that_systemd_is_about_to_start_is_not_blamed() -> None:
-    """So it is for a moment while somebody restarts it."""
+    """That is the case for a moment while somebody restarts it."""
 
     def outcome(**changes: str) -> str:
         state = unit(paths.ENGINE_UNIT, StateChangeTimestampMonotonic="9999000000", **changes)

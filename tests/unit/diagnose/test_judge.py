@@ -39,7 +39,7 @@ def progress(status: dict[str, Any], agent: dict[str, str] = RUNS) -> Any:
 
 
 def status_of(state: str, *, began_s: float, said_s: float, ready_s: float | None = None) -> Any:
-    """An agent that began and spoke last so many seconds ago."""
+    """An agent that started, and last wrote its status, this many seconds ago."""
     return {
         "state": state,
         "sentence": "waiting at consul: a leader",

@@ -1,4 +1,4 @@
-"""Nodes that fail at something they are there for."""
+"""Nodes that fail one of the checks `use.*`."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ def modules(*missing: str, **values: Any) -> Change:
 
 
 def listens(port: int, program: str, address: str = "0.0.0.0", where: str = "") -> dict[str, Any]:
-    """A program on a port in place of who has it."""
+    """Another program on a port, instead of its usual listener."""
     listener = {
         "protocol": "tcp",
         "address": address,
@@ -115,7 +115,7 @@ def route(card: str, network: str, **values: Any) -> dict[str, Any]:
 
 
 def killed(program: str, **values: Any) -> Change:
-    """A program that the kernel killed a minute ago for want of memory."""
+    """A program that the kernel killed a minute ago for lack of memory."""
     kill = {"program": program, "unit": "", "is_machine": True, "at": NOW - 60, **values}
     return with_(killed=[kill], oom_kills=1)
 

@@ -1,4 +1,4 @@
-"""Services that do not run, cloud-init that failed, an agent that does not get on."""
+"""Services that do not run, cloud-init that failed, an agent that makes no progress."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ def test_dockerd_is_asked_to_validate_daemon_json() -> None:
 
 
 def test_a_daemon_json_that_the_running_engine_has_read_is_not_validated_again() -> None:
-    """To ask the program takes a tenth of a second of a processor."""
+    """Running dockerd takes a tenth of a second of CPU time."""
     shown = SHOWN.format(state="active")
     probes = FakeProbes(files={"/usr/sbin/dockerd": "ELF", DAEMON_JSON: "{}"})
     probes.commands["/usr/sbin/dockerd", "--version"] = "Docker version 29.7.2, build 1"
@@ -363,7 +363,7 @@ def test_a_classic_engine_that_runs_with_an_old_token_is_noticed() -> None:
 
 
 def test_a_directory_in_place_of_a_socket_is_reported_even_if_the_engine_is_down() -> None:
-    """It is in the way of an Engine that is down, too, which is not asked."""
+    """It also blocks an Engine that is down, which is not queried."""
     for state in ("active", "inactive"):
         probes = FakeProbes(commands={("systemctl", "show", "--property"): UNIT})
         for path in ("/run/docker.sock", "/run/containerd/containerd.sock"):
