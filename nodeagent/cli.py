@@ -37,11 +37,12 @@ log = logging.getLogger("nodeagent")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; `argv` has no program name in front.
+    """Run one command and return its exit code; `argv` excludes the program's name.
 
-    A reader that goes away, as in `nodeagent status | head -1`, is not an error. It interrupts a
-    command that changes something, as Ctrl-C does. A full disk at standard output is reported as an
-    error. Any other exception is a bug, and Python ends with its traceback and exit code 1.
+    A closed pipe, as in `nodeagent status | head -1`, is not an error, but it interrupts a command
+    that changes something, as Ctrl-C does. A failed write to standard output, for example on a full
+    disk, is reported as an error. Any other exception is a bug, and Python exits with a traceback
+    and exit code 1.
     """
     if argv is None:  # the process ends with the command
         argv = sys.argv[1:]
@@ -52,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             exit_code = _run(argv)
         finally:
-            sys.stdout.flush()  # at its own exit, Python would report an error here in its own way
+            sys.stdout.flush()  # now, or Python would report a write error itself when it exits
     except BrokenPipeError:
         standard_streams.discard_output()
     except OSError as error:
@@ -103,7 +104,7 @@ def _run(argv: Sequence[str]) -> int:
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:
-    """A command that only reads with some options says so with a function `only_reads`."""
+    """Whether this run changes something. A command can set `only_reads` for read-only options."""
     only_reads = getattr(arguments, "only_reads", lambda _arguments: False)
     is_plan = getattr(arguments, "plan", False)
     return arguments.command_name in CHANGING_COMMANDS and not is_plan and not only_reads(arguments)
@@ -112,7 +113,7 @@ def _changes_something(arguments: argparse.Namespace) -> bool:
 def _set_up_log(command: str, *, is_verbose: bool) -> None:
     """Log to standard error; the agent logs to standard output, which goes to the journal.
 
-    Under systemd each line has its priority in front, as sd-daemon(3) describes.
+    Under systemd, each line is prefixed with its priority, as sd-daemon(3) describes.
     """
     stream: TextIO = sys.stdout if command == "run" else sys.stderr
     level = logging.INFO

@@ -2,7 +2,7 @@
 
 Architectures can be named: python tools/build_release.py x86_64
 
-The files are built from the wheel, in the way in which a laptop builds one from its installation.
+The files are built from the wheel, just as a pip installation of nodeagent builds them.
 Packages come from wherever this machine's pip is configured to get them.
 """
 
@@ -32,7 +32,7 @@ CACHE = BUILD / "cache"
 
 def build_wheel(directory: Path) -> Path:
     subprocess.run([sys.executable, "-m", "tools.shell_files"], cwd=ROOT, check=True, timeout=60)
-    # setuptools would pack modules that are gone by now
+    # setuptools would include modules that have been deleted since the last build
     shutil.rmtree(BUILD / "lib", ignore_errors=True)
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--quiet"]
     pip += ["--no-deps", f"--wheel-dir={directory}", str(ROOT)]
@@ -58,9 +58,9 @@ def build_files(wheel: Path, processors: Sequence[str]) -> None:
 
 
 def publish(made: Path, version: str, dist: Path) -> None:
-    """Make `dist` the release of what is in `made`.
+    """Replace the release in `dist` with the files in `made`.
 
-    Of what was there, only this same build's files for other processors stay.
+    Of the old files, only this same build's files for other architectures are kept.
     """
     identity = release_file.release_identity(next(made.glob("*.pyz")))
     for old in dist.glob("nodeagent-*.pyz"):

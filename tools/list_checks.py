@@ -1,4 +1,4 @@
-"""docs/diagnose/README.md: every check of `diagnose`, with a link to its page."""
+"""Generates docs/diagnose/README.md: every check of `diagnose`, with a link to its page."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SUBJECTS = {  # by layer
 
 
 def page() -> str:
-    """The list, by layer, in the order in which one is blamed before another."""
+    """Return the list of checks by layer, with causes before their consequences."""
     paragraphs = ["# What nodeagent diagnose checks", INTRODUCTION]
     for layer, checks in groupby(CHECKS, lambda check: check.layer):
         links = ",\n".join(f"[{check.id}]({check.id}.md)" for check in checks)

@@ -1,4 +1,4 @@
-"""What a release's page needs other than the programs: install.sh, the notes, and all digests.
+"""Writes a release's install.sh, its notes, and the digests of all its files.
 
 tools/build_release.py runs it: python -m tools.release_page DIRECTORY VERSION
 """
@@ -19,16 +19,17 @@ NOTES = """\
 
 ## Install
 
-Set `release` to the address of the directory that has these files. On Linux with Python 3.10 or \
+Set `release` to the URL of the directory that contains these files. On Linux with Python 3.10 or \
 newer:
 
 ```console
 {install_line}
 ```
 
-This takes the program for your processor, compares its digest, and puts it in `/usr/local/bin`. \
-As root, you can leave out `sudo`. On a node, the line upgrades that node. \
-Files that you have downloaded yourself are checked by \
+This downloads the program for your architecture, verifies its digest, and installs it in \
+`/usr/local/bin`. \
+As root, you can leave out `sudo`. On a node, the same command upgrades that node. \
+To verify files that you downloaded yourself, run \
 `sha256sum --check --ignore-missing SHA256SUMS`.
 
 On a Mac, or without root: `pipx install "$release/nodeagent-{version}-py3-none-any.whl"`.
@@ -57,13 +58,13 @@ def notes(version: str, changelog: str) -> str:
     if section is None:
         sys.exit(f"CHANGELOG.md has no section for {version}: add `## [{version}] - DATE`")
     changes = re.sub(r"^### ", "## ", section[1].strip(), flags=re.MULTILINE)
-    # A link to a file of the project leads nowhere from a release's page: the file is named.
+    # A relative link would be broken on the release page, so name the file instead.
     changes = re.sub(r"\[([^]]+)\]\((?!https?://)([^)#]+)[^)]*\)", r"\1 (`\2`)", changes)
     return NOTES.format(version=version, install_line=INSTALL_LINE, changes=upgrading_last(changes))
 
 
 def upgrading_last(changes: str) -> str:
-    """Move the steps for an upgrade, with which the changelog begins, behind what is new."""
+    """Move the changelog's section "Upgrading" to the end, after the new features."""
     upgrading = re.search(r"^## Upgrading\n.*?(?=^## )", changes, re.MULTILINE | re.DOTALL)
     if upgrading is None:
         return changes

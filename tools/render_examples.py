@@ -1,4 +1,4 @@
-"""cloud-init/*.example.yaml are user-data of the cluster of cluster.example.yaml, without keys."""
+"""Generates cloud-init/*.example.yaml: the user-data for cluster.example.yaml, without keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "cloud-init"
-# What everybody can read is no key. A machine that is given this says that it is not JSON.
+# A published key would not be secret. A machine that receives this text reports invalid JSON.
 NO_KEYS = Secret("NO KEYS HERE: nodeagent user-data --secrets secrets.json writes those of yours\n")
 
 

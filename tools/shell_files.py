@@ -1,4 +1,4 @@
-"""nodeagent/data/shell/: completion for each shell and the manual page, made from the parser."""
+"""Generates nodeagent/data/shell/ from the parser: the completion scripts and the man page."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ MARK = re.compile(r"(?<= )(ok|\.\.|XX|!!)(?= |$)")
 
 
 def render(title: str, lines: list[str]) -> str:
-    """Return an SVG of these lines; words of two letters that are marks get their colour."""
+    """Return an SVG of these lines; the two-character status marks are coloured."""
     width = max(80, *(len(line) for line in lines)) * COLUMN + 2 * MARGIN
     height = len(lines) * ROW + BAR + MARGIN
     text_elements = []

@@ -47,7 +47,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Make a machine a node and list it; one that is a node already is only listed."""
+    """Make a machine a node, and add it to machines.txt. An existing node is only added there."""
     from nodeagent.laptop.bootstrap.bootstrap import add_machines
     from nodeagent.laptop.bootstrap.request import BootstrapRequest
     from nodeagent.laptop.push.plan import PLAN_ENDING

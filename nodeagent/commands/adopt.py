@@ -1,7 +1,7 @@
-"""The flags of `adopt`.
+"""The command `adopt`: start managing an existing Swarm.
 
-With a name and machines it works over SSH (`laptop/adopt/adopt.py`), and without them on
-this machine alone (`agent/operations/adopt.py`).
+With a cluster name and machines, it works over SSH (`laptop/adopt/`). Without them, it adopts only
+this machine (`agent/operations/adopt.py`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when it is done; raises RefusedError, with nothing changed, where it cannot be."""
+    """Return 0 on success. If adoption is not possible, raises RefusedError and changes nothing."""
     if arguments.name is not None:
         if arguments.machines is None or arguments.spec_file or arguments.as_found:
             raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
@@ -61,12 +61,11 @@ def run(arguments: argparse.Namespace) -> int:
     if not is_switch:
         os.umask(0o022)  # as `install`
     from nodeagent.agent.operations import adopt
-    from nodeagent.agent.operations.adopt import Autolock
     from nodeagent.machine.local_host import local_host
 
     host = local_host()
     if is_switch:
-        autolock = Autolock.with_unlock_key(host)
+        autolock = adopt.Autolock.with_unlock_key(host)
         adopt.switch_and_unlock(autolock, say, is_as_found=arguments.as_found)
     else:
         adopt.adopt(
@@ -97,7 +96,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
 
 
 def _parse_targets(machines_or_login: str) -> tuple[Target, ...]:
-    """Return the machines in a list file, or the one manager that a login names."""
+    """Return the machines in a list file, or the single manager at an SSH login."""
     from nodeagent.laptop.machines import machine_list
 
     if machines_or_login == "-" or Path(machines_or_login).exists():

@@ -1,4 +1,4 @@
-"""What several commands share: their common flags, and the refusal without root or Linux."""
+"""Options that several commands share, and the checks for root, Linux and an installed node."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from nodeagent.core import paths
 from nodeagent.core.errors import NotRootError, UsageError
 from nodeagent.core.quantities import duration_s
 
-# -- The flags that several commands have: --spec, --plan, and the values of --timeout and --since.
-
 PLAN_HELP = "show what would be done, without changing anything"
 
 
+# -- Shared options
+
+
 def add_spec_option(parser: argparse.ArgumentParser) -> None:
-    """Add `--spec`, for commands that work on this node by its spec."""
+    """Add `--spec`, for commands that read this node's spec."""
     parser.add_argument(
         "--spec",
         type=Path,
@@ -32,7 +33,7 @@ def add_spec_option(parser: argparse.ArgumentParser) -> None:
 
 
 def seconds(text: str) -> float:
-    """Read a time from the command line: finite and above 0, or argparse reports a mistake."""
+    """Parse a number of seconds for argparse; it must be finite and above 0."""
     with contextlib.suppress(ValueError):
         value = float(text)
         if 0 < value < float("inf"):
@@ -41,7 +42,7 @@ def seconds(text: str) -> float:
 
 
 def parse_time(text: str) -> float:
-    """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
+    """Parse `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS` into a Unix time."""
     from datetime import datetime, timezone  # most commands do not need it
 
     span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
@@ -65,7 +66,7 @@ def require_spec_file(arguments: argparse.Namespace) -> None:
         raise UsageError("--spec needs a file here, because every round reads it again")
 
 
-# -- Refuses a command that needs root, or a node, and says what to type instead.
+# -- Preconditions
 
 
 def require_root(command: str) -> None:
@@ -103,11 +104,11 @@ def require_linux(command: str) -> None:
 
 
 def _not_a_node_message(command: str) -> str:
-    advice = f"run it on one, or see nodeagent {command} --help"
+    advice = f"run the command on a node, or see nodeagent {command} --help"
     if command == "validate":
-        advice = "name a file or the cluster's directory, as in nodeagent validate CLUSTER"
+        advice = "specify a file or the cluster directory, as in nodeagent validate CLUSTER"
     elif _takes_cluster(command):
-        advice = f"name the cluster's directory, as in nodeagent {command} CLUSTER"
+        advice = f"specify the cluster directory, as in nodeagent {command} CLUSTER"
     return f"this machine is not a node: {advice}"
 
 
@@ -117,7 +118,7 @@ def _takes_cluster(command: str) -> bool:
 
 
 def _has_no_spec() -> bool:
-    """Whether the spec is missing. One in a directory that only root can read may exist."""
+    """Whether the spec is missing. If its directory is not readable, assume that it exists."""
     try:
         paths.SPEC.stat()
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The command `backup`: list the cluster's backups, take one, or get something out of one."""
+"""The command `backup`: list, create, download, inspect or unpack cluster backups."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return the exit code; raises UsageError where the options do not go together."""
+    """Return the exit code; raises UsageError for options that cannot be combined."""
     _assign_single_word(arguments)
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
@@ -91,7 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.directory is not None:
         return _run_over_ssh(arguments, kind)
     if arguments.download is not None:
-        raise UsageError("--download needs a cluster's directory: name it before the option")
+        raise UsageError("--download needs the cluster directory: specify it before the option")
     if arguments.restore_object is not None:
         _restore_object(arguments, kind, name)
     elif arguments.file is not None or arguments.unpack is not None:
@@ -106,7 +106,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _assign_single_word(arguments: argparse.Namespace) -> None:
-    """Take a single word as FILE, unless it is a cluster's directory."""
+    """Treat a single argument as FILE, unless it is a cluster directory."""
     word = arguments.directory
     if word is None or arguments.file is not None or is_cluster_directory(word):
         return
@@ -172,7 +172,7 @@ def local_backup_job(command: str = "backup") -> BackupJob:
 
 
 def _take_now() -> None:
-    """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
+    """Take a backup and send it; raises HostError, even if only a command of the spec fails."""
     from nodeagent.agent.features.cluster_backups.listing import read_stored_backups
     from nodeagent.agent.features.cluster_backups.schedule import COMMANDS
     from nodeagent.agent.features.volume_backups import backup_command
@@ -182,9 +182,11 @@ def _take_now() -> None:
     if not job.spec.is_server:
         raise RefusedError("only servers take backups: run it on one")
     if job.spec.rehearsal:
-        raise RefusedError("a rehearsal takes no backups: they could be taken for the cluster's")
+        raise RefusedError(
+            "a rehearsal takes no backups: they could be mistaken for the real cluster's"
+        )
     problems = []
-    if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
+    if job.spec.backups.volumes.repository:  # first, so that the cluster backup records them
         problems = backup_command.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
@@ -198,7 +200,7 @@ def _take_now() -> None:
                 if problems:
                     raise HostError("back up", "all volumes", "; ".join(problems))
                 return
-    raise HostError("take", "a backup", "a server is still at work on another one")
+    raise HostError("take", "a backup", "a server is still working on another backup")
 
 
 def _say_volumes(listing: BackupListing | None) -> None:
@@ -216,7 +218,7 @@ def _say_volumes(listing: BackupListing | None) -> None:
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> int:
-    """Return the exit code. A script that asks for JSON finds any failures in that."""
+    """Return the exit code. It is 0 with JSON, in which a script can find the failures."""
     from nodeagent.shared.reports import backup_list
 
     if is_json:
@@ -235,7 +237,7 @@ def _show_backup(arguments: argparse.Namespace) -> None:
     if arguments.unpack is not None:
         if not backup.files:
             raise RefusedError(
-                "it has no files of yours: they come from backups.before in the spec"
+                "this backup contains no files of yours: they come from backups.before in the spec"
             )
         # It is unpacked in a second pass, now that it is known to be intact.
         _open_backup(arguments, _candidate_paths(arguments)[0], into=arguments.unpack)
@@ -294,7 +296,7 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
 
 
 def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
-    """Open a backup with the keys of --secrets, or else with this server's own."""
+    """Decrypt a backup with the keys from --secrets, or else with this server's keys."""
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
@@ -312,7 +314,7 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
 
 
 def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
-    """Open the backup that a cluster is to be restored from, and describe it on stderr."""
+    """Decrypt the backup that a cluster is to be restored from, and describe it on stderr."""
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki

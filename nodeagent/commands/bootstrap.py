@@ -1,4 +1,4 @@
-"""The flags of `bootstrap`. What it does and prints is in `laptop/bootstrap/bootstrap.py`."""
+"""The command `bootstrap`: create a cluster over SSH. The work is done in `laptop/bootstrap/`."""
 
 from __future__ import annotations
 
@@ -74,10 +74,9 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Make the cluster, and say what its directory has and how Docker's client reaches it.
+    """Create the cluster, and print what its directory contains and how to connect Docker.
 
-    Raises UsageError for a name or a list of machines that cannot be used, and what
-    `Bootstrap.run` raises.
+    Raises UsageError for an invalid name or machine list, and whatever `Bootstrap.run` raises.
     """
     from nodeagent.laptop.bootstrap import bootstrap
     from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -105,7 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
 def read_request(
     arguments: argparse.Namespace, directory: ClusterDirectory, name: str, *, is_restore: bool
 ) -> BootstrapRequest:
-    """Return what the options say that `bootstrap` and `restore --machines` share."""
+    """Build the request from the options that `bootstrap` and `restore --machines` share."""
     from nodeagent.laptop.bootstrap.request import BootstrapRequest
 
     check_cluster_name(name)
@@ -133,7 +132,7 @@ def _read_targets(
 
 
 def _logins(arguments: argparse.Namespace) -> list[str]:
-    """Return the machines that are named on the command line; none if that names a file."""
+    """Return the SSH logins on the command line; an empty list if a file was given instead."""
     from nodeagent.spec.address import IPV4
 
     if arguments.machines is None or "logins" not in arguments:
@@ -185,7 +184,7 @@ def make_cluster_restore(
     request: BootstrapRequest,
     file: Path | None,
 ) -> ClusterRestore:
-    """Return the restore of a whole cluster, with real adapters; `bootstrap --restore` is one."""
+    """Return a `ClusterRestore` with real adapters, for `restore` and `bootstrap --restore`."""
     from nodeagent.laptop.restore import ClusterRestore
     from nodeagent.machine.backup.tools import LocalBackupTools
 

@@ -79,7 +79,7 @@ def add_to(commands: Any) -> None:
 
 
 def add_like_option(parser: Any) -> None:
-    """Add `--like`, for commands that compare."""
+    """Add `--like`, for commands that compare a node with a baseline."""
     parser.add_argument(
         "--like",
         type=Path,
@@ -179,10 +179,10 @@ def _accept_as_baseline() -> int:
 
 
 def _own_digest(context: Context) -> str:
-    from nodeagent.diagnose.baseline import baseline as node_baseline
+    from nodeagent.diagnose.baseline.baseline import find_baseline
     from nodeagent.diagnose.baseline.changes import BaselineDigest
 
-    baseline = context.cached(node_baseline.find_baseline)
+    baseline = context.cached(find_baseline)
     if not baseline.at or baseline.peer:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return BaselineDigest(
@@ -192,16 +192,16 @@ def _own_digest(context: Context) -> str:
 
 def _revert(context: Context, path: Path, since: float | None) -> str:
     """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
-    from nodeagent.diagnose.baseline import baseline as node_baseline
+    from nodeagent.diagnose.baseline import baseline
     from nodeagent.diagnose.baseline.record import revert_file
     from nodeagent.machine.local_host import local_host
 
-    history = context.cached(node_baseline.load_history)
+    history = context.cached(baseline.load_history)
     at = since or history.healthy_at
     if not at or not history.latest:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return revert_file(
-        local_host(), path, history.as_of(at), context.cached(node_baseline.current_snapshot)
+        local_host(), path, history.as_of(at), context.cached(baseline.current_snapshot)
     )
 
 

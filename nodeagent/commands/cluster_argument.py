@@ -1,4 +1,4 @@
-"""The argument CLUSTER: a cluster's directory, with which a command works over SSH."""
+"""The argument CLUSTER: the cluster directory, which makes a command work over SSH."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
-CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any of them marks a directory
+CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any one identifies the directory
 
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
@@ -37,7 +37,7 @@ def open_cluster(path: Path) -> RemoteCluster:
     from nodeagent.machine.ssh.client import SshClient
 
     if not path.is_dir():
-        raise UsageError(f"there is no directory {path}: name the one that bootstrap has made")
+        raise UsageError(f"there is no directory {path}: specify the one that bootstrap created")
     directory = ClusterDirectory(path, LocalFiles())
     machines = directory.machines()
     if not machines:
@@ -54,12 +54,12 @@ def add_node_option(parser: argparse.ArgumentParser, about: str) -> None:
 
 
 def check_node_option(arguments: argparse.Namespace) -> None:
-    """Raise UsageError for `--node` without a cluster's directory, or with `--cluster`."""
+    """Raise UsageError for `--node` without a cluster directory, or with `--cluster`."""
     if arguments.node is None:
         return
     if arguments.directory is None:
         command = f"nodeagent {arguments.command_name} CLUSTER --node {arguments.node}"
-        raise UsageError(f"--node needs a cluster's directory: {command}")
+        raise UsageError(f"--node needs the cluster directory: {command}")
     if getattr(arguments, "cluster", False):
         raise UsageError("--node is for one node, and --cluster for all: drop one")
 
@@ -76,15 +76,13 @@ def is_cluster_directory(path: Path) -> bool:
 
 
 def is_node() -> bool:
-    """Whether nodeagent is installed on this machine, as opposed to the owner's computer."""
+    """Whether nodeagent is installed on this machine, as opposed to the user's computer."""
     return os.path.isdir(paths.SPEC.parent)
 
 
 def not_a_cluster_error(path: Path) -> UsageError:
-    """Return the error for a single word that can only have been meant as a cluster's directory."""
+    """Return the error for a single word that can only have been meant as a cluster directory."""
     problem = f"there is no directory {path}"
     if os.path.isdir(path):
         problem = f"{path} has none of {', '.join(CLUSTER_FILES)}"
-    return UsageError(
-        f"{problem}, and this machine is no node: name the directory that bootstrap has made"
-    )
+    return UsageError(f"{problem}, and this machine is not a node: specify the cluster directory")

@@ -1,6 +1,6 @@
 """The command `completion`: print a shell's script for tab completion.
 
-shtab generates the script from the parsers when it is asked for, so it needs no file from a build.
+shtab generates the script from the parsers on demand, so no file has to be built in advance.
 """
 
 from __future__ import annotations

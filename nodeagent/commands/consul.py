@@ -1,7 +1,7 @@
-"""The commands for the containers of the System Engine: `compose` and `consul`.
+"""The commands `compose` and `consul`.
 
 `compose` prints what `docker ps` does not show: Consul, and a classic Swarm's containers. `consul`
-runs Consul's own command, where Consul runs: on the machine itself, or in its container.
+runs the Consul CLI wherever Consul runs, either on the machine itself or in its container.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ def _own_consul() -> Consul:
 
 
 def _is_consul_in_container() -> bool:
-    """Whether the System Engine runs Consul. Most nodes can tell without the agent's modules."""
+    """Whether the System Engine runs Consul. Most nodes can tell without loading the spec."""
     if paths.CONSUL_BINARY.exists() and not paths.SYSTEM_ENGINE_SOCKET.exists():
         return False
     return _own_consul().runtime == "container"
 
 
 def run_consul(arguments: argparse.Namespace) -> int:
-    """Replace this process with Consul's command, which then decides the exit code.
+    """Replace this process with the Consul CLI, which then decides the exit code.
 
     Raises HostError when the token cannot be read or the command cannot be started.
     """

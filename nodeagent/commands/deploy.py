@@ -1,4 +1,4 @@
-"""The flags of `deploy`. What it does and prints is in `laptop/deploy/`."""
+"""The command `deploy`: deploy a stack file. The work is done in `laptop/deploy/`."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The command `diagnose`: say in one line why this node misbehaves, and leave it as it was.
+"""The command `diagnose`: find out why a node, a cluster or a service misbehaves.
 
-The work is done in `diagnose/`, in two parts: facts are collected, and checks judge them. The
-options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
-file on any other machine.
+It changes nothing. The work is done in `diagnose/`, in two phases: facts are collected, and then
+checks judge them. `--bundle` saves the facts to a file, and `--facts` judges such a file on any
+other machine.
 
-With a cluster's directory, the second half of this file runs this command on the nodes.
+With a cluster directory, the command runs itself on the nodes over SSH, and combines their reports.
 
 The agent also runs this command when its node makes no progress (agent/loop.py).
 """
@@ -179,7 +179,7 @@ def _is_number(word: str) -> bool:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return an exit code of diagnose's own: 0, 3 (fail), 4 (warnings) or 5 (incomplete).
+    """Return the exit code: 0, 3 (fail), 4 (warnings) or 5 (incomplete).
 
     Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
     """
@@ -200,7 +200,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not _may_run_without_installation(arguments):
         require_installation("diagnose")
 
-    # It changes no file, also on a new node whose program is not compiled yet.
+    # Write no files, not even bytecode on a new node whose program is not compiled yet.
     sys.dont_write_bytecode = True
     facts, verdict, service_verdict, took_s = _collect_and_judge(arguments)
     if arguments.bundle:
@@ -226,7 +226,7 @@ def _may_run_without_installation(arguments: argparse.Namespace) -> bool:
 
 
 def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
-    """Take a single word for a service, unless it can only have been meant as a directory."""
+    """Treat a single argument as a service, unless it can only have been meant as a directory."""
     word = arguments.directory
     if word is None:
         return
@@ -260,7 +260,7 @@ def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
 
 
 def _print_checks(arguments: argparse.Namespace) -> None:
-    """Print the page of one check or more, or the list of all."""
+    """Print the pages of the checks that match --explain, or the list of all checks."""
     from nodeagent.diagnose import diagnose
 
     if arguments.explain:
@@ -272,17 +272,20 @@ def _print_checks(arguments: argparse.Namespace) -> None:
         sys.stdout.write(diagnose.check_list())
 
 
+# -- On this node
+
+
 def _collect_and_judge(
     arguments: argparse.Namespace,
 ) -> tuple[Facts, Verdict, ServiceVerdict | None, float]:
     """Collect facts and judge them; with `--wait`, until the node is healthy or time runs out.
 
-    Return the last facts, their verdict, that on the service, and how many seconds they took. While
-    it waits, each new verdict is a line on standard error.
+    Return the last facts, the node's verdict, the service's verdict, and the seconds that the last
+    diagnosis took. While waiting, print each new verdict on standard error.
     """
     from nodeagent.machine.probes.container import ContainerProbe
 
-    # Before the other imports, which take about as long as the container.
+    # Start it first: the remaining imports take about as long as the probe's container.
     container_probe = None if arguments.facts else ContainerProbe()
 
     from nodeagent.diagnose import diagnose
@@ -296,7 +299,7 @@ def _collect_and_judge(
     if arguments.facts:
         from nodeagent.diagnose import bundle
 
-        bundled_facts = bundle.read(arguments.facts)  # only once, for the file may be a pipe
+        bundled_facts = bundle.read(arguments.facts)  # only once, since the file may be a pipe
     else:
         require_linux("diagnose")
     comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
@@ -365,7 +368,7 @@ def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
 def _with_task_nodes(
     arguments: argparse.Namespace, own: ServiceVerdict, verdict: Verdict
 ) -> ServiceVerdict:
-    """On a server, ask the nodes of the service's tasks and of the peers that it does not reach."""
+    """On a server, add reports from the nodes of the service's tasks and unreachable peers."""
     if not own.is_from_manager:
         return own
     if arguments.facts:
@@ -382,7 +385,7 @@ def _with_task_nodes(
     return with_peers_listeners(own, host, keys)
 
 
-# -- The command `diagnose` with a cluster's directory: all nodes with one answer, or one node.
+# -- Over SSH
 
 
 def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
@@ -392,7 +395,7 @@ def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
     """
     refuse_options(
         {"--like": arguments.like, "--bundle": arguments.bundle, "--facts": arguments.facts},
-        "does not work over SSH: leave out the cluster's directory, and run it on the node",
+        "does not work over SSH: leave out the cluster directory, and run it on the node",
     )
     cluster = open_cluster(arguments.directory)
     if arguments.node is None:
@@ -401,29 +404,26 @@ def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
 
 
 def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
-    from nodeagent.laptop import diagnose as laptop_diagnose
-    from nodeagent.laptop.diagnose import judge_cluster, judge_cluster_service
+    from nodeagent.laptop import diagnose
 
     wait = _Wait(arguments)
     for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
         began = cluster.clock.monotonic()
-        reports = laptop_diagnose.diagnose_all(cluster, options=_node_options(arguments))
+        reports = diagnose.diagnose_all(cluster, options=_node_options(arguments))
         took_s = cluster.clock.monotonic() - began
         if arguments.service is None:
-            verdict = judge_cluster(reports, with_notes=arguments.all)
+            verdict = diagnose.judge_cluster(reports, with_notes=arguments.all)
         else:
-            reports = laptop_diagnose.with_servers_advice(cluster, reports, arguments.service)
-            verdict = judge_cluster_service(reports, arguments.service)
-        if wait.is_over(verdict.outcome, laptop_diagnose.headline(verdict), verdict.service):
+            reports = diagnose.with_servers_advice(cluster, reports, arguments.service)
+            verdict = diagnose.judge_cluster_service(reports, arguments.service)
+        if wait.is_over(verdict.outcome, diagnose.headline(verdict), verdict.service):
             break
 
     if arguments.json:
-        print(json.dumps(laptop_diagnose.as_json(verdict, took_s), indent=2))
+        print(json.dumps(diagnose.as_json(verdict, took_s), indent=2))
         return verdict.outcome
     command = cluster.directory.command("diagnose", *filter(None, [arguments.service]))
-    text = laptop_diagnose.as_text(
-        verdict, _terminal(), took_s, is_all=arguments.all, command=command
-    )
+    text = diagnose.as_text(verdict, _terminal(), took_s, is_all=arguments.all, command=command)
     sys.stdout.write(text)
     return verdict.outcome
 
@@ -438,13 +438,13 @@ def _diagnose_node(
     arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
-    from nodeagent.laptop import diagnose as laptop_diagnose
+    from nodeagent.laptop import diagnose
 
     wait, options = _Wait(arguments), _node_options(arguments)
-    answer: laptop_diagnose.NodeReport | HostError
+    answer: diagnose.NodeReport | HostError
     for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
         try:
-            answer = laptop_diagnose.diagnose_node(cluster, machine, options=options)
+            answer = diagnose.diagnose_node(cluster, machine, options=options)
         except HostError as error:
             answer = error
             wait.is_over("incomplete", str(error), None)
@@ -455,17 +455,20 @@ def _diagnose_node(
     if isinstance(answer, HostError):
         raise answer
     command = cluster.directory.command("diagnose", "--node", machine.name)
-    location = laptop_diagnose.fix_location([machine])
+    location = diagnose.fix_location([machine])
     _print_report(arguments, answer.verdict, service, answer.data, answer.took_s, command, location)
     return (service or answer.verdict).outcome
 
 
 def _node_options(arguments: argparse.Namespace) -> list[str]:
-    """Return the options that decide what a node checks. The others are applied here."""
+    """Return the options that decide what a node checks. All other options apply locally."""
     options = [f"--only={name}" for name in arguments.only]
     if arguments.deep:
         options.append("--deep")
     return options
+
+
+# -- Output
 
 
 def _print_report(
@@ -477,7 +480,7 @@ def _print_report(
     command: str = "nodeagent diagnose",
     fix_location: str = "",
 ) -> None:
-    """Print what one node, this one or another, says about itself or about a service."""
+    """Print one node's report about itself or about a service."""
     from nodeagent.shared.reports import diagnose_report
 
     terminal = _terminal()

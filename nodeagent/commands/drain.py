@@ -1,4 +1,4 @@
-"""The command `drain`: move a node's tasks to others without downtime, or end its drain."""
+"""The command `drain`: move a node's tasks to other nodes without downtime, or end the drain."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str | None]:
-    """Return CLUSTER and NODE. A single word is the node, unless it is a cluster's directory."""
+    """Return CLUSTER and NODE. A single argument is the node, unless it is a cluster directory."""
     first_word = arguments.directory
     if first_word is None or arguments.node is not None or is_cluster_directory(first_word):
         return first_word, arguments.node

@@ -1,4 +1,9 @@
-"""The files that are named on the command line: a spec, a list of machines, and a release."""
+"""Reads the files that are given on the command line: specs, machine lists and release files.
+
+A spec is checked more strictly here than by the agent, which has to accept whatever an earlier
+release accepted. A person who creates nodes or validates a file wants to hear immediately about a
+placeholder, a mistyped check, or an option that breaks the Engine.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +59,9 @@ def load(file: Path, kind: type[SpecKind], default_image: str = NEW_CONSUL_IMAGE
 def parse(
     text: str, file_name: str, kind: type[SpecKind], default_image: str = NEW_CONSUL_IMAGE
 ) -> SpecKind:
-    """Parse a `Spec` or `Cluster` and `check_strictly`, with the line of each problem.
+    """Parse a `Spec` or `Cluster` and apply `check_strictly`. Each problem has its line number.
 
-    If the text is no valid spec, the SpecError also has what `check_strictly` finds in the
+    If the text is not a valid spec, the SpecError also contains what `check_strictly` finds in the
     Engine's options, so that one pass over a pasted daemon.json is enough.
     """
     reader = Reader(file_name)
@@ -74,7 +79,7 @@ def parse(
 
 
 def check_strictly(cluster: Cluster, file_name: str, lines: Lines | None = None) -> None:
-    """Raise SpecError for placeholders and for what cannot work, and warn of what seldom does.
+    """Raise SpecError for placeholders and settings that cannot work, and warn of risky ones.
 
     An unknown check is only a warning, and must never block a node: a check may have another name
     in the next release, while the spec stays as it is.
@@ -116,7 +121,7 @@ def _warn_of_options(options: dict[str, Any], file_name: str, lines: Lines) -> N
 
 
 def _warn_of_fixed_address(cluster: Cluster, file_name: str, lines: Lines) -> None:
-    """Warn of one machine's address in a cluster file; it works with a file for each machine."""
+    """Warn of a single IP address in a cluster file, which needs one file for each machine."""
     is_one_address = re.fullmatch(r"[0-9.]+(/32)?", cluster.address)
     if is_one_address and cluster.servers > 1 and not isinstance(cluster, spec.Spec):
         message = f"only one machine can have {cluster.address}, and there are "
@@ -182,7 +187,7 @@ def named_files(cluster: Cluster) -> tuple[NamedFile, ...]:
 
 
 def placeholders(cluster: Cluster, file_name: str) -> Iterator[Problem]:
-    """Yield what was copied from an example and is yet to be filled in."""
+    """Yield a problem for each value that was copied from an example and not filled in."""
     for server in cluster.join:
         if EXAMPLE_NAME.fullmatch(server):
             message = f"{server} is a placeholder"
@@ -204,7 +209,7 @@ def placeholders(cluster: Cluster, file_name: str) -> Iterator[Problem]:
             yield Problem(file_name, None, path, "is a placeholder", hint)
 
 
-# -- Reads the file with a list of machines that is named on the command line.
+# -- Machine lists
 
 
 def read_machine_list(file: Path) -> str:
@@ -225,14 +230,14 @@ def read_machine_list(file: Path) -> str:
     return data.decode(json.detect_encoding(data), "replace")
 
 
-# -- Finds the file of a release that machines get from the owner's computer.
+# -- Release files
 
 
 def release_finder(named_file: Path | None) -> Callable[[str], Path]:
-    """Return a function that gives the file for a kind of processor, as `uname -m` names it.
+    """Return a function that finds the release file for an architecture, as `uname -m` names it.
 
-    That is `named_file`, or else the program that runs here as one file. The function raises
-    UsageError if `named_file` is no release's file or there is none for the processor, and
+    That file is `named_file`, or else the running program as a single file. The function raises
+    UsageError if `named_file` is not a release file or there is no file for the architecture, and
     HostError if a build fails.
     """
     if named_file is None:
@@ -259,14 +264,14 @@ def _file_of_running_program(processor: str) -> Path:
     if file is None:
         version = release_file.release_identity(own_file).version
         raise UsageError(
-            f"{own_file} is not for the machines' processor, {processor}: name this release's "
-            f"file for them with --program nodeagent-{version}-{processor}.pyz"
+            f"{own_file} is not for the machines' architecture, {processor}: specify the matching "
+            f"release file with --program nodeagent-{version}-{processor}.pyz"
         )
     return file
 
 
 def _kept_file() -> Path:
-    """Return the file that `install` has kept of this node's release."""
+    """Return the release file that `install` has kept on this node."""
     from nodeagent.machine.linux.files import LocalFiles
 
     files = LocalFiles()
@@ -280,10 +285,10 @@ def _kept_file() -> Path:
 
 
 def _built_file(processor: str) -> Path:
-    from nodeagent.machine.release import builder as release_builder
+    from nodeagent.machine.release import builder
 
     def announce() -> None:
         say(f"building nodeagent for {processor} machines, once, with packages from PyPI")
 
-    package = release_builder.read_package(release_builder.RUNNING_PACKAGE)
-    return release_builder.cached_file(package, processor, release_builder.user_cache(), announce)
+    package = builder.read_package(builder.RUNNING_PACKAGE)
+    return builder.cached_file(package, processor, builder.user_cache(), announce)

@@ -1,9 +1,8 @@
-"""The flags of the commands for images: `bake`, `seal` and `verify-image`.
+"""The commands for machine images: `bake`, `seal` and `verify-image`.
 
-A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
-removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
-in an image that was made without the other two. The work is done in
-`agent/operations/images.py` and `agent/operations/images.py`.
+They are used in that order. `bake` installs what all nodes of a cluster share, and `seal` removes
+machine-specific data. `verify-image` checks whether any such data is left, even in an image that
+was built without the other two. The work is done in `agent/operations/images.py`.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ def add_to(commands: Any) -> None:
 
 
 def run_bake(arguments: argparse.Namespace) -> int:
-    """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
+    """Return 0 when everything is installed; otherwise raises RefusedError or HostError."""
     require_root("bake")
     from nodeagent.agent.operations import images
     from nodeagent.commands import file_arguments

@@ -1,4 +1,4 @@
-"""The flags of `install`. What it does and prints is in `agent/install.py`."""
+"""The command `install`: make this machine a node. The work is done in `agent/install.py`."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when all is in place; raises SpecError, with nothing changed, when a file is wrong.
+    """Return 0 on success. If a file is invalid, raises SpecError and changes nothing.
 
     The agent is started, and restarted if anything was changed, unless `--no-start`.
     """
     require_root("install")
-    # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
-    # has to be able to read the program.
+    # The user may have set umask 077 to create the keys. Any user may run `status`, so the program
+    # has to be world-readable.
     os.umask(0o022)
     from nodeagent.agent import install
     from nodeagent.machine.local_host import local_host

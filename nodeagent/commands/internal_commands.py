@@ -1,6 +1,6 @@
-"""The commands that people do not type; `command_table.py` says what runs each of them.
+"""The commands that only nodeagent and systemd run; `command_table.py` lists who runs each.
 
-Each gives this machine's adapters to the module that does the work.
+Each function passes this machine's adapters to the module that does the work.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def run_before_engine(_arguments: argparse.Namespace) -> int:
 
 
 def run_before_daemons(arguments: argparse.Namespace) -> int:
-    """Return 0 when the daemons will find no other machine's state; else raises HostError."""
+    """Return 0 when no state of another machine is left for the daemons; or raises HostError."""
     require_root("before-daemons")
     from nodeagent.agent import ordinary_boot
     from nodeagent.machine.linux.files import LocalFiles
@@ -224,7 +224,7 @@ def run_send_to_restic(arguments: argparse.Namespace) -> int:
 
 
 def run_try_storage(_arguments: argparse.Namespace) -> int:
-    """Standard input has a line with the address, and then any new credentials."""
+    """Test the storage. Standard input has a line with its address, then any new credentials."""
     from nodeagent.agent.features.volume_backups import repositories
     from nodeagent.commands.backup import local_backup_job
 
@@ -281,7 +281,7 @@ def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
 
 
 def run_recovery_task(arguments: argparse.Namespace) -> int:
-    """Print a survey as JSON, or each change of another task; raises UsageError for an unknown."""
+    """Print a survey as JSON, or run another task; raises UsageError if the task is unknown."""
     require_root("recovery-task")
     from functools import partial
 

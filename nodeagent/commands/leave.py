@@ -1,8 +1,8 @@
-"""The command `leave`: take this node out of its cluster.
+"""The command `leave`: remove this node from its cluster.
 
-It is the agent's loop with one step in place of all others, `agent/leave.py`. That step drains the
-node and takes it out of the Swarm and out of Consul. Each round starts from the observed state, so
-the next run completes one that was killed or has timed out.
+It runs the agent's loop with a single step, `leave`, which drains the node and removes it from the
+Swarm and from Consul. Each round starts from the observed state, so running the command again
+completes a run that was killed or timed out.
 """
 
 from __future__ import annotations

@@ -50,12 +50,12 @@ class LogQuery:
     follows: bool
 
     def command(self) -> list[str]:
-        """Return the command line for the entries that there are now."""
+        """Return the command line that prints the existing entries."""
         cursor = ["--show-cursor"] if self.follows else []
         return [*self._journalctl(), self._start(), *cursor]
 
     def follow_command(self, cursor: str) -> list[str]:
-        """Return the one for those after them, which ends when its reader does.
+        """Return the command line that follows new entries. It exits when its reader does.
 
         `cursor` is what the first command has printed; "" if it has found no entry.
         """
@@ -141,7 +141,7 @@ def _for_terminal(line: str) -> str:
 
 
 def _runners(arguments: argparse.Namespace) -> dict[str, Callable[[Sequence[str], BinaryIO], int]]:
-    """Return what runs a command on each machine, by the machine's name."""
+    """Return a function that runs a command on each machine, by the machine's name."""
     from nodeagent.machine.process.command_output import run_into
 
     if arguments.directory is None:
@@ -158,7 +158,7 @@ def _runners(arguments: argparse.Namespace) -> dict[str, Callable[[Sequence[str]
 def _empty_log_notice(arguments: argparse.Namespace) -> str:
     notice = f"the journal has no such entries of {UNITS[arguments.unit]}"
     if arguments.directory is None and not is_node():
-        return f"{notice}, and this machine is no node: nodeagent logs CLUSTER"
+        return f"{notice}, and this machine is not a node: nodeagent logs CLUSTER"
     return notice
 
 

@@ -20,7 +20,6 @@ from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
-from nodeagent.machine.terminal import ProgressRows
 
 MIN_LONG_HINT_CHARACTERS = 40
 _PROGRAMS = (
@@ -35,15 +34,15 @@ _WORD = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^\s`(),;:.]|[,;:.]+(?=[^\s`),;:.]))+
 _SENTENCE_GOES_ON = r"(?:and|or|on|for|to|if|when|first|there|again|#)(?:\s|$)"
 _ARGUMENT = rf" (?!{_SENTENCE_GOES_ON})(?:{_WORD})"
 _COMMAND = rf"(?:sudo )?(?={'|'.join(_PROGRAMS)})(?:{_WORD})(?:{_ARGUMENT})*"
-# What a command to type follows. "could not run" names one that has failed.
+# The text that introduces a suggested command. After "could not run", it is a failed command.
 _INTRODUCTION = r"^ +|(?<!^usage)[:;] |(?<!not )\b(?:[Rr]un|[Ss]ee|with|then) "
 _COMMAND_TO_TYPE = re.compile(rf"(?:{_INTRODUCTION})(?P<quoted>`?(?P<command>{_COMMAND})`?)")
 _KEPT_TOGETHER = re.compile(rf"`[^`]+`|{_COMMAND}|(?<!\S)--[a-z-]+ [A-Z]+\b")
 _PARENTHESIS = re.compile(r" \(((?:[^()]|\([^()]*\))+)\)")
-_PUNCTUATION = ",;:. "  # which is dropped where a line of its own has taken its place
+_PUNCTUATION = ",;:. "  # dropped after a command or hint that was moved to its own line
 _NO_BREAK = "\0"  # stands for a space while textwrap works
 
-_progress_rows = ProgressRows()
+_progress_rows = terminal.ProgressRows()
 _lock = threading.Lock()  # several machines are worked on at once
 
 
@@ -63,13 +62,13 @@ def say(message: str) -> None:
 
 
 def say_on_stderr(message: str) -> None:
-    """Print a message that must not mix with JSON or a log; that stream wraps it by itself."""
+    """Print a message that must not mix with JSON or a log; the stream wraps it automatically."""
     with _lock:
         sys.stderr.write(f"{message}\n")
 
 
 def wrap_message(message: str, columns: int) -> str:
-    """Return the message in lines of this width; only a longer word, such as a path, exceeds it."""
+    """Wrap a message to this width. Only a longer word, such as a path, can exceed it."""
     return "\n".join(part for line in message.split("\n") for part in _lay_out(line, columns))
 
 
@@ -88,7 +87,7 @@ def _lay_out(line: str, columns: int) -> Iterator[str]:
 
 
 def _split_off_hints(line: str, columns: int, indent: str) -> list[str]:
-    """Return the line in paragraphs: a parenthesis with a command, or a long last one, is one."""
+    """Split off a parenthesis as its own paragraph if it has a command, or is long and last."""
     for found in _PARENTHESIS.finditer(line):
         is_long = len(line) > columns and len(found[1]) >= MIN_LONG_HINT_CHARACTERS
         if _COMMAND_TO_TYPE.search(found[1]) or (is_long and found.end() == len(line)):
@@ -98,7 +97,7 @@ def _split_off_hints(line: str, columns: int, indent: str) -> list[str]:
 
 
 def wrap_words(text: str, columns: int, indent: str) -> list[str]:
-    """Wrap a line between words, and begin the further lines with `indent`."""
+    """Wrap a line between words, and begin each continuation line with `indent`."""
     if len(text) <= columns:
         return [text]
 

@@ -41,11 +41,11 @@ def run(arguments: argparse.Namespace) -> int:
     """Return the exit code; raises UsageError, RefusedError and HostError."""
     word = arguments.directory
     if not arguments.called and is_cluster_directory(Path(word)):
-        from nodeagent.laptop import restore as laptop_restore
+        from nodeagent.laptop import restore
 
         words = [*["--plan"] * arguments.plan, "--", "-", arguments.service, arguments.node]
         answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-        return laptop_restore.relay(open_cluster(Path(word)), "move", words, answers)
+        return restore.relay(open_cluster(Path(word)), "move", words, answers)
     if not is_node():
         raise not_a_cluster_error(Path(word))
 
@@ -56,7 +56,7 @@ def run(arguments: argparse.Namespace) -> int:
     local = local_backup_job("move")
     directory = arguments.called or holds.directory_name(local.spec)
     if not arguments.called and word != directory:
-        raise UsageError(f"this is cluster {directory}, and {word} is not a cluster's directory")
+        raise UsageError(f"this is cluster {directory}, and {word} is not a cluster directory")
     service, node, ask = arguments.service, arguments.node.lower(), question_for(arguments)
     Move(local.spec, local.host, service, node, directory, say, ask, arguments.plan).run()
     return Exit.OK

@@ -1,4 +1,4 @@
-"""The parser of the command line and of each command, and the text of `nodeagent --help`."""
+"""The command-line parser, `add_command`, and the text of `nodeagent --help`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ INTRODUCTION = """\
 Start with `nodeagent bootstrap demo machines.txt`. It creates the cluster
 directory demo/, which the other commands take, as in `nodeagent status demo`."""
 MORE_HELP = "Use `nodeagent help COMMAND` for options, and `help --all` for all commands."
-#: For the help of a command that commands/relay.py runs, by where it does.
+#: Added to the help of a command that commands/relay.py runs; {} is where it runs.
 RELAY_HELP = """\
 If the first argument is a cluster directory, this command runs over SSH
 on {}, or on the node selected with --node NAME."""
@@ -57,13 +57,13 @@ class FormerOption(NamedTuple):
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that keeps old spellings working, and answers a mistake with what was likely meant.
+    """A parser that keeps old spellings working, and suggests a correction for a mistake.
 
     As with argparse, a mistake ends the program with exit code 2.
     """
 
     former_options: Sequence[FormerOption] = ()
-    # Rewrites the words of earlier releases where more than an option's name has changed.
+    # Rewrites the syntax of earlier releases, where more than an option's name has changed.
     rewrite_former_words: Callable[[Sequence[str]], list[str]] | None = None
     # argparse fills all optional positionals at the first one, and would reject the NODE in
     # `drain demo --back NODE`.
@@ -72,14 +72,14 @@ class Parser(argparse.ArgumentParser):
     _is_parsing_intermixed = False
 
     def command_parsers(self) -> Mapping[str, Parser]:
-        """Return the parsers of the commands that were added below this one, by name."""
+        """Return the parsers of this parser's subcommands, by name."""
         for action in self._actions:
             if isinstance(action, argparse._SubParsersAction):
                 return action.choices
         return {}
 
     def command_names(self) -> Sequence[str]:
-        """Return the commands that people can type after this parser's own words."""
+        """Return the names of the subcommands that people can type."""
         return list(self.command_parsers())
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -122,14 +122,14 @@ class Parser(argparse.ArgumentParser):
         return word
 
     def _get_option_tuples(self, option_string: str) -> Any:
-        """Give an ambiguous abbreviation to the option that was added first.
+        """Resolve an ambiguous abbreviation to the option that was added first.
 
-        So a new option, if it is added after the released ones, breaks none of their abbreviations.
+        A new option that is added after the released ones therefore breaks no abbreviation.
         """
         return super()._get_option_tuples(option_string)[:1]
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Reject a word that is none of the choices; argparse's message would list all commands."""
+        """Reject a word that is not a valid choice; argparse's message would list all commands."""
         if action.choices is None or value in action.choices:
             return
         from nodeagent.commands.suggestions import did_you_mean
@@ -179,7 +179,7 @@ class Parser(argparse.ArgumentParser):
 
 
 class _MainParser(Parser):
-    """Lists the commands from their table, since argparse has no groups for them."""
+    """Lists the commands from the command table, since argparse cannot group or filter them."""
 
     def format_help(self) -> str:
         commands = "\n".join(f"  {name:<10} {COMMANDS[name].about}" for name in EVERYDAY_COMMANDS)
@@ -247,7 +247,7 @@ def add_command(
     subcommands. `example` is a working command line, shown at the end of the help. `about`
     describes a subcommand, or replaces the command's summary from commands/command_table.py.
 
-    Add a new option after those that are released: the first one gets an ambiguous abbreviation.
+    Add a new option after the released ones: an ambiguous abbreviation selects the first.
     """
     about = about or COMMANDS[name].about
     description = f"{about[0].upper()}{about[1:]}."

@@ -1,4 +1,4 @@
-"""The commands `pause` and `resume`: the agent watches for a while, and changes nothing.
+"""The commands `pause` and `resume`: a paused agent keeps observing, but changes nothing.
 
 A marker file pauses the agent; see `agent/converge/pause.py`.
 """
@@ -52,7 +52,7 @@ def run_pause(arguments: argparse.Namespace) -> int:
 
 
 def run_resume(_arguments: argparse.Namespace) -> int:
-    """Return 0, also when the node was not paused."""
+    """Return 0, even if the node was not paused."""
     require_root("resume")
     from nodeagent.agent.converge import pause
     from nodeagent.machine.local_host import local_host

@@ -1,7 +1,7 @@
 """The command `plan`: show what `apply` would change.
 
-It asks each step for its plan and makes no change. So it can only report on steps whose
-requirements are done: the effects of a change that was not made are unknown.
+It asks each step for its plan and makes no change. It can therefore only report on steps whose
+prerequisites are done, since the effects of a change that was not made are unknown.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def plan_text(
 
 
 def _plan_messages(row: JsonObject) -> list[str]:
-    """Return a message for each change of a step, or one that says why there is none."""
+    """Return a message for each change of a step, or the reason why there are no changes."""
     if not row["is_known"]:
         return [row["error"] or "not known before the steps above are done"]
     if row["blocked"]:

@@ -1,4 +1,4 @@
-"""The flags of `push`. What it does and prints is in `laptop/push/push.py`."""
+"""The command `push`: apply the directory's settings. The work is done in `laptop/push/`."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def make_pusher(cluster: RemoteCluster) -> Pusher:
 
 
 def release_reader(named_file: Path | None) -> Callable[[str], Release]:
-    """Return a function that describes the release for a kind of processor."""
+    """Return a function that describes the release for an architecture."""
     from nodeagent.laptop.push.plan import Release
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.machine.release.release_file import release_identity

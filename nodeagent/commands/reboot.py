@@ -1,4 +1,4 @@
-"""The flags of `reboot`. What it does and prints is in `laptop/reboot.py`."""
+"""The command `reboot`: reboot nodes one at a time. The work is done in `laptop/reboot.py`."""
 
 from __future__ import annotations
 

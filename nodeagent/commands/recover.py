@@ -1,4 +1,7 @@
-"""The flags of `recover`. Its work is in `laptop/recover/`, or `agent/operations/recover/`."""
+"""The command `recover`: recover from a lost quorum, new addresses or a damaged Consul.
+
+The work is done in `laptop/recover/`, or on a server in `agent/operations/`.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when the server has recovered, or when it was shown what would be done.
+    """Return 0 when the server has recovered, or when only the plan was shown.
 
     Raises UsageError on a worker, and RefusedError where recovering would do harm or the node is
     paused.

@@ -22,14 +22,14 @@ OPTIONS_WITH_PATH = ("--merge", "--restore", "--root", "--secrets", "--spec", "-
 
 
 class Relay(NamedTuple):
-    """A command line with a cluster's directory, taken apart."""
+    """A command line that is to be relayed to nodes, split into its parts."""
 
     directory: Path
     node: str | None  # the value of --node
     words: list[str]  # the rest, which is the command line on a node
 
     def run(self, arguments: argparse.Namespace) -> int:
-        """Run the command on its nodes; `arguments` are the words, as this release parses them."""
+        """Run the command on the nodes; `arguments` is `words` as parsed by this release."""
         from nodeagent.commands.secrets import confirm_forget
         from nodeagent.laptop import relay
         from nodeagent.laptop.status import describe_unlisted, find_server, find_unlisted_nodes
@@ -64,9 +64,9 @@ class Relay(NamedTuple):
 
 
 def find_relay(argv: Sequence[str]) -> Relay | None:
-    """Return None unless this is a command for one machine, with a cluster's directory.
+    """Return None unless this is a single-node command that was given a cluster directory.
 
-    Raises UsageError if that command is not relayed, or if --node is empty.
+    Raises UsageError if that command cannot be relayed, or if --node is empty.
     """
     operands = [word for word in argv if not word.startswith("-")]
     command = PUBLIC_COMMANDS.get(operands[0]) if operands else None
@@ -118,9 +118,9 @@ def _refusal(relay: Relay) -> UsageError:
     on_node = shlex.join(
         ["nodeagent", "ssh", str(relay.directory), *node, "--", "nodeagent", *relay.words]
     )
-    # For one node, it must not be the command that resets them all.
+    # With --node, do not suggest `uninstall`, which would reset all nodes.
     command = COMMANDS_FOR_A_CLUSTER.get("leave" if name == "reset" and node else name, "")
     command = command.replace("NODE", shlex.join(node) or "NODE").replace("CLUSTER", directory)
     command = command or on_node
     name = "secrets new" if name == "secrets" else name
-    return UsageError(f"{name} takes no cluster's directory; for that cluster: {command}")
+    return UsageError(f"{name} does not take a cluster directory; for a cluster, run: {command}")

@@ -1,4 +1,4 @@
-"""The flags of `remove`. What it does and prints is in `laptop/remove.py`."""
+"""The command `remove`: remove a node from a cluster. The work is done in `laptop/remove.py`."""
 
 from __future__ import annotations
 

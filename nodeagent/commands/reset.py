@@ -1,4 +1,4 @@
-"""The flags of `reset`. What it does and prints is in `agent/operations/reset.py`."""
+"""The command `reset`: uninstall from this node. The work is in `agent/operations/reset.py`."""
 
 from __future__ import annotations
 

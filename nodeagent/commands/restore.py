@@ -41,7 +41,7 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "restore", run, example="nodeagent restore demo site_db --plan")
     parser.usage = USAGE
     parser.allows_options_between_positionals = True
-    # A word, and no path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.
+    # A string, not a Path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.
     about = "the cluster directory, to work over SSH; omit it on a server"
     parser.add_argument("directory", metavar="CLUSTER", nargs="?", default="", help=about)
     about = (
@@ -84,7 +84,11 @@ def add_to(commands: Any) -> None:
 
 
 def add_relay_options(parser: argparse.ArgumentParser) -> None:
-    """The owner's computer gives these to a server: its word for the cluster, and a terminal."""
+    """Add the hidden options with which the user's computer relays a command to a server.
+
+    `--directory` is the cluster directory as the user typed it, and `--ask` means that the user has
+    a terminal.
+    """
     parser.add_argument(
         "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
     )
@@ -92,8 +96,8 @@ def add_relay_options(parser: argparse.ArgumentParser) -> None:
 
 
 def question_for(arguments: argparse.Namespace) -> Callable[[str], None]:
-    """Return the function that asks the owner, and raises RefusedError for a no."""
-    return _ask_owners_computer if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
+    """Return the function that asks the user, and raises RefusedError unless they confirm."""
+    return _ask_over_ssh if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
 
 
 def _only_lists(arguments: argparse.Namespace) -> bool:
@@ -112,13 +116,13 @@ def run(arguments: argparse.Namespace) -> int:
     if is_here and not is_node():
         if word:
             raise not_a_cluster_error(Path(word))
-        raise UsageError("this machine is no node: name the directory that bootstrap has made")
+        raise UsageError("this machine is not a node: specify the cluster directory")
     if arguments.machines is not None and not is_here:
         return _restore_cluster(arguments, selection)
     options = {"--rehearse": arguments.rehearse, "--file": arguments.file}
     options |= {"--servers": arguments.servers, "--program": arguments.program}
     refuse_options(options | {"--open": arguments.may_be_open}, "needs --machines")
-    refuse_options({"--machines": arguments.machines}, "needs the cluster's directory")
+    refuse_options({"--machines": arguments.machines}, "needs the cluster directory")
     return _run_here(arguments, selection) if is_here else _relay(arguments, selection)
 
 
@@ -134,7 +138,7 @@ def parse_subject(text: str) -> tuple[str, str]:
         return "", text
     if kind not in KINDS or not name:
         raise UsageError(
-            f"{text} is no KIND/NAME, such as secret/db; the kinds: {', '.join(KINDS)}"
+            f"{text} is not a valid KIND/NAME, such as secret/db; the kinds: {', '.join(KINDS)}"
         )
     return kind, name
 
@@ -175,10 +179,10 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     local = local_backup_job("restore")
     directory = arguments.called or holds.directory_name(local.spec)
     words = [word for word in (arguments.directory, arguments.what) if word]
-    if not arguments.called and words[:1] == [directory]:  # as messages have it, for both places
+    if not arguments.called and words[:1] == [directory]:  # suggested commands include it
         del words[0]
     if len(words) > 1:
-        raise UsageError(f"this is cluster {directory}, and {words[0]} is no cluster's directory")
+        raise UsageError(f"this is cluster {directory}, and {words[0]} is not a cluster directory")
     what = "".join(words)
     _check_subject(arguments, what, selection)
     request = RestoreRequest(
@@ -200,8 +204,8 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     return Exit.OK
 
 
-def _ask_owners_computer(question: str) -> None:
-    """Its terminal is this process's standard input, and it shows only whole lines."""
+def _ask_over_ssh(question: str) -> None:
+    """Ask through SSH: the user's terminal is standard input, and shows only whole lines."""
     say(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise RefusedError("the answer was not yes, so nothing was changed")

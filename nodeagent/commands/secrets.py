@@ -1,7 +1,7 @@
 """The command `secrets` and its subcommands: `new`, `rotate` and `forget`.
 
-`new` works anywhere and writes a file. The other two change the running cluster whose server they
-run on.
+`new` works anywhere and writes a file. The other two run on a server, and change the running
+cluster.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def run_rotate(arguments: argparse.Namespace) -> int:
 
 
 def run_forget(arguments: argparse.Namespace) -> int:
-    """Take the tokens of a lost node out of Consul."""
+    """Delete a lost node's tokens from Consul."""
     spec, host = _secured_server("secrets forget")
     from nodeagent.agent.steps.acls import forget_now
 

@@ -1,8 +1,8 @@
-"""The command `services`: list the users' services in the cluster, as Consul has them.
+"""The command `services`: list the user's services, as registered in Consul.
 
 Consul lets anybody read this, so no token is needed. The services that describe the cluster itself
-are left out. Root on a worker controls what Consul has about that worker's containers, so all of it
-is reduced to printable text on one line.
+are left out. Root on a worker controls what Consul stores about that worker's containers, so all of
+it is reduced to printable text on one line.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0, whatever runs; raises HostError where Consul does not answer."""
+    """Return 0, whatever is running; raises HostError if Consul does not answer."""
     require_node("services")
     from nodeagent.machine.probes.local_probes import LocalProbes
 

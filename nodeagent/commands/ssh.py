@@ -1,4 +1,4 @@
-"""The flags of `ssh` and `exec`. What they do is in `laptop/sessions.py`."""
+"""The commands `ssh` and `exec`: open a shell. The work is done in `laptop/sessions.py`."""
 
 from __future__ import annotations
 
@@ -55,5 +55,5 @@ def run_exec(arguments: argparse.Namespace) -> int:
 
 
 def _has_terminal() -> bool:
-    """Output to a file gets no terminal, which would change its line ends and add the errors."""
+    """Redirected output must not get a terminal, which would alter line ends and add stderr."""
     return sys.stdin.isatty() and sys.stdout.isatty()

@@ -1,9 +1,9 @@
-"""The command `status`: show the state of this node or of all, once, until ready, or continuously.
+"""The command `status`: show the status of one node or of the whole cluster.
 
 The agent writes its node's state to a file (`agent/status.py`), and publishes a one-line summary in
-Consul. This command reads the file, or with `--cluster` Consul, so it needs no root and answers at
-once. With `--wait` and `--watch` it reads again and again. With a cluster's directory, it runs
-itself on one of the machines, and formats the JSON here.
+Consul. This command reads the file, or with `--cluster` Consul, so it is fast and does not need
+root. With `--wait` and `--watch` it polls. With a cluster directory, it runs itself on one of the
+machines, and formats the JSON here.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class _StatusSource:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all that is shown is ready, 3 when a node is blocked or paused, and else 6.
 
-    With `--wait`, standard output has the last status alone; what is waited for goes to standard
-    error, one line for each change.
+    With `--wait`, only the final status goes to standard output. Progress goes to standard error,
+    with one line for each change.
     """
     from nodeagent.machine.clock import SystemClock
 
@@ -128,7 +128,7 @@ def _screen_for(arguments: argparse.Namespace) -> contextlib.AbstractContextMana
 
 
 def _with_summary_in_view(text: str, summary: str) -> str:
-    """Put the summary above a text that is higher than the terminal, whose end is cut off."""
+    """Put the summary first if the text is taller than the terminal, which cuts off its end."""
     import shutil
 
     size = shutil.get_terminal_size()
@@ -177,7 +177,7 @@ def _status_source(arguments: argparse.Namespace) -> _StatusSource:
 
 
 def _node_states(node_status: Any) -> Sequence[str]:
-    """None where the agent has not run in this boot, or was ready and has ended since."""
+    """Return no state if the agent has not run in this boot, or was ready and has stopped."""
     if node_status is None:
         return ()
     if node_status["state"] == "ready" and not node_status["is_running"]:
@@ -194,15 +194,13 @@ def _cluster_message(cluster_status: Any) -> str:
 
 
 def _node_status_source(arguments: argparse.Namespace) -> _StatusSource:
-    from nodeagent.core import wrap_text
+    from nodeagent.core.wrap_text import fix_columns
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.shared.reports.node_status import read_status, status_line, status_text
 
     return _StatusSource(
         read=partial(read_status, LocalFiles()),
-        text=partial(
-            status_text, fix_columns=wrap_text.fix_columns(), with_all_steps=arguments.steps
-        ),
+        text=partial(status_text, fix_columns=fix_columns(), with_all_steps=arguments.steps),
         message=status_line,
         states=_node_states,
         poll_s=POLL_S,

@@ -1,7 +1,7 @@
-"""Suggests what somebody meant by a wrong command line. Only a mistake imports this module.
+"""Suggests corrections for an invalid command line. It is imported only after a mistake.
 
-A suggestion may be followed without a second look. So none is better than one that only looks
-similar and does something else, such as `drain` for `undrain`.
+People follow a suggestion without checking it. So it is better to suggest nothing than a command
+that looks similar but does something else, such as `drain` for `undrain`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import re
 from collections.abc import Collection
 from difflib import SequenceMatcher
 
-#: Words of other tools, and what does the same here. A suggestion is made only where its first word
-#: is valid: `create` leads to `bootstrap`, and `secrets create` to `secrets new`.
+#: Words from other tools, and their equivalents here. A suggestion is made only where its first
+#: word is valid: `create` leads to `bootstrap`, and `secrets create` to `secrets new`.
 SYNONYMS = {
     "init": ("bootstrap", "new"),
     "create": ("bootstrap", "new"),
@@ -39,13 +39,13 @@ SYNONYMS = {
 }
 
 _LEAVE_AND_RESET = "`sudo nodeagent leave`, then `sudo nodeagent reset`"
-#: For commands that need a cluster's directory: what does the same on a node.
+#: For commands that need a cluster directory: the equivalent on a node.
 COMMANDS_ON_A_NODE = {
     "push": "`sudo nodeagent apply`",
     "remove": _LEAVE_AND_RESET,
     "uninstall": _LEAVE_AND_RESET,
 }
-#: For commands that work only on a node: what does the same with a cluster's directory.
+#: For commands that work only on a node: the equivalent with a cluster directory.
 COMMANDS_FOR_A_CLUSTER = {
     "apply": "nodeagent push CLUSTER",
     "plan": "nodeagent push CLUSTER --plan",
@@ -63,7 +63,7 @@ DOCKER_COMMANDS = {
     "nodeagent secrets set": "docker secret create NAME FILE",
 }
 
-MIN_SIMILARITY = 0.75  # that of a word of four letters, two of which are swapped
+MIN_SIMILARITY = 0.75  # the similarity of a four-letter word with two letters swapped
 NEGATION = re.compile(r"^(un|de|dis|no-?)|(?<=^with)out")
 
 

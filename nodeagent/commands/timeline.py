@@ -1,7 +1,6 @@
-"""The command `timeline`: show where the time of a boot went, until the node was ready.
+"""The command `timeline`: show how long each step took from boot until the node was ready.
 
-`agent/timeline.py` has recorded it, here and in Consul; the second half draws it, for a terminal
-or as an SVG image.
+The agent records the timeline on the node and in Consul, and `timeline_chart.py` draws it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.shared.records.update_records import UpdateHistoryEntry
 from nodeagent.shared.reports.diagnose_report import Paint
 
-MAX_COLUMNS = 80  # at most
+MAX_COLUMNS = 80
 
 
 def add_to(commands: Any) -> None:
@@ -139,7 +138,7 @@ def _boots_of_cluster() -> list[Boot]:
 def _boot_of_this_node(boots_back: int) -> list[Boot]:
     """Return one boot, 0 being the last; none when the agent has never run.
 
-    Raises UsageError when so many boots are not known.
+    Raises UsageError if fewer boots are recorded.
     """
     from nodeagent.agent import timeline
     from nodeagent.machine.clock import SystemClock

@@ -89,7 +89,7 @@ class Bar:
 
 @frozen_dataclass
 class Axis:
-    """Boots that were under way together; it begins when the first of them did."""
+    """The time axis of boots that overlap. It begins with the earliest of them."""
 
     boots: list[Boot]
     began: float  # in s since 1970

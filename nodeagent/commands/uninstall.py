@@ -1,4 +1,4 @@
-"""The flags of `uninstall`. What it does and prints is in `laptop/uninstall.py`."""
+"""The command `uninstall`: delete a cluster. The work is done in `laptop/uninstall.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command `update`: show which updates are due in the cluster, or request them now."""
+"""The command `update`: list the pending updates, or request them now."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
         pause.refuse_if_paused(host.files)
         if not arguments.force:
             _refuse_if_data_at_risk(spec, host)
-        if not spec.is_server:  # a server's request makes all nodes check by themselves
+        if not spec.is_server:  # a server's request makes every node check automatically
             _check_for_updates(host)
         request = f"{host.clock.now()}{FORCED_SUFFIX if arguments.force else ''}"
         host.files.write(paths.UPDATE_REQUESTED, request, 0o600)
@@ -81,23 +81,23 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
-    """A server's view has the services of all nodes, and a worker's its own."""
-    from nodeagent.agent.steps import disruption as steps_disruption
+    """Raise RefusedError if data is at risk. A server checks all nodes, and a worker itself."""
+    from nodeagent.agent.steps.disruption import own_swarm_view
     from nodeagent.shared import disruption
 
-    objection = disruption.data_objection(steps_disruption.own_swarm_view(spec, host).local_data)
+    objection = disruption.data_objection(own_swarm_view(spec, host).local_data)
     if objection is not None:
         raise RefusedError(objection.describe(disruption.FORCE_ADVICE, spec.cluster))
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
-    from nodeagent.laptop import update as laptop_update
+    from nodeagent.laptop import update
 
     cluster = open_cluster(arguments.directory)
     if arguments.now:
-        laptop_update.request_now(cluster, is_forced=arguments.force)
+        update.request_now(cluster, is_forced=arguments.force)
     else:
-        _print_list(laptop_update.read(cluster), is_json=arguments.json)
+        _print_list(update.read(cluster), is_json=arguments.json)
 
 
 def _print_list(listed: UpdateList, *, is_json: bool) -> None:

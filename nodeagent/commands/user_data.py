@@ -2,7 +2,7 @@
 
 With a cluster file it works anywhere. Without one it runs on a server, and asks the running
 cluster. With `--role` the result goes to standard output, for a provider's command line; without it
-there is a file for each role, and one with the cluster's keys.
+the command writes a file for each role, and a file with the cluster's keys.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Merge = Callable[[str], str]  # adds the owner's own user-data to ours
+Merge = Callable[[str], str]  # adds the user's own user-data to ours
 
 
 def add_to(commands: Any) -> None:
@@ -76,7 +76,7 @@ def role_name(word: str) -> str:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Write user-data; raises UsageError where the options do not go together."""
+    """Write user-data; raises UsageError for options that cannot be combined."""
     from nodeagent.agent.operations import user_data
     from nodeagent.commands import file_arguments
     from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
@@ -128,12 +128,12 @@ def merger_for(own_file: Path | None) -> Merge:
     """Read the file of `--merge`, if there is one; raises SpecError if it cannot be merged."""
     if own_file is None:
         return lambda ours: ours
-    from nodeagent.laptop import user_data as laptop_user_data
+    from nodeagent.laptop import user_data
     from nodeagent.machine import input_file
 
-    own = laptop_user_data.read_own(own_file)
+    own = user_data.read_own(own_file)
     own_name = input_file.display_name(own_file)
-    return lambda ours: laptop_user_data.merge_cloud_config(ours, own, own_name)
+    return lambda ours: user_data.merge_cloud_config(ours, own, own_name)
 
 
 def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
@@ -148,10 +148,11 @@ def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
 
 
 def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tuple[str, str]:
-    """Return the image for a cluster file that names none, and a warning for its owner, or "".
+    """Return the image for a cluster file that sets none, and a warning or "".
 
-    A release with a newer default must not bring a newer Consul into a cluster that runs. So this
-    cluster's earlier user-data counts first, in this directory or in that of its keys.
+    A release with a newer default must not bring a newer Consul into a running cluster. So the
+    image in this cluster's earlier user-data takes precedence. That user-data is looked for in the
+    current directory and next to the keys.
     """
     from nodeagent.laptop.directory import key_files
     from nodeagent.machine.linux.files import LocalFiles
@@ -175,7 +176,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
 def with_backup(
     cluster: Cluster, location: str, secrets_file: Path
 ) -> tuple[Cluster, ServerSecrets | None]:
-    """Check a backup; return the cluster that begins with it, and the keys that it has to have.
+    """Check a backup; return the cluster that is restored from it, and the keys that it needs.
 
     Where the cluster file names no image of Consul, it gets the version that wrote the backup.
     """
@@ -241,7 +242,7 @@ def print_for_role(
     `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
     If there are `keys`, they are used instead.
     """
-    from nodeagent.laptop import user_data as laptop_user_data
+    from nodeagent.laptop import user_data
 
     secrets_json = None
     if secrets_file is not None or keys is not None:
@@ -249,14 +250,15 @@ def print_for_role(
         from nodeagent.machine.linux.files import LocalFiles
         from nodeagent.machine.pki.local_pki import LocalPki
         from nodeagent.spec import cluster_secrets
-        from nodeagent.spec.cluster_secrets import load
 
         pki = LocalPki()
-        server_secrets = keys or load(secrets_file or Path(), "server", LocalFiles(), pki)
+        server_secrets = keys or cluster_secrets.load(
+            secrets_file or Path(), "server", LocalFiles(), pki
+        )
         assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
-        secrets_json = laptop_user_data.secrets_text(cluster, role, server_secrets, pki, now)
-    sys.stdout.write(merge(laptop_user_data.render(cluster, role, secrets_json)))
+        secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
+    sys.stdout.write(merge(user_data.render(cluster, role, secrets_json)))
     if secrets_json is not None:
         warn_if_output_is_readable()
     return Exit.OK

@@ -96,7 +96,7 @@ def run_validate(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-# -- a list of machines
+# -- Machine lists
 
 
 def _validate_machines(arguments: argparse.Namespace) -> None:
@@ -129,7 +129,7 @@ def _warn_of_roles(targets: Sequence[Target]) -> None:
         log.warning("%s", warning)
 
 
-# -- a spec or a cluster file
+# -- Specs and cluster files
 
 
 def _validate_file(file: Path, arguments: argparse.Namespace) -> None:
@@ -177,7 +177,7 @@ def _load_spec_or_cluster(file: Path) -> Cluster:
 
 
 def _load_cluster_file(file: Path) -> Cluster:
-    """Read a cluster file. For a partial one, the error says who needs the missing keys."""
+    """Read a cluster file. If keys are missing, the error explains which command needs them."""
     from nodeagent.commands import file_arguments
     from nodeagent.laptop.directory.directory import ClusterYaml
     from nodeagent.spec import document
@@ -222,11 +222,11 @@ def _problems_in(file: ClusterYaml, defaults: Mapping[str, Any]) -> list[Problem
     return []
 
 
-# -- a cluster's directory
+# -- Cluster directories
 
 
 def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
-    """Check those of cluster.yaml, machines.txt and nodes/*.yaml that exist."""
+    """Check cluster.yaml, machines.txt and nodes/*.yaml, as far as they exist."""
     from nodeagent.commands import file_arguments
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
@@ -251,7 +251,9 @@ def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
     files = [file for file in files if directory.files.exists(file)]
     if not files:
         message = "is a directory without cluster.yaml or machines.txt"
-        problems.append(Problem(str(path), None, "", message, "name a cluster's, or a file"))
+        problems.append(
+            Problem(str(path), None, "", message, "specify a cluster directory or a file")
+        )
     if problems:
         raise SpecError(tuple(problems))
     directory.check_settings(cluster, file_arguments.check_strictly)
@@ -301,7 +303,7 @@ def _node_files(directory: ClusterDirectory, machines: Sequence[Target]) -> list
 def verify_file_digests(cluster: Cluster, file_name: str) -> None:
     """Fetch every file that the spec names, and print its digest on standard error.
 
-    Raises SpecError where the spec has another digest, and HostError where a file cannot be had.
+    Raises SpecError where the spec has another digest, and HostError if a download fails.
     """
     from nodeagent.commands import file_arguments
     from nodeagent.machine.network.http_download import WebFetcher

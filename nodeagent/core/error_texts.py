@@ -32,9 +32,9 @@ _NOT_LITERAL = re.compile(r"\\.|\[.*?\]|.[?*]|.\{.*?\}|[.+^$]")
 
 
 def keywords(patterns: Iterable[str]) -> set[str]:
-    """Return plain words in lower case, of which each match of one of the patterns has one.
+    """Return lower-case keywords, such that every match of the patterns contains one of them.
 
-    Looking for them in a long log takes far less time than the patterns do. Each is the longest
+    Searching a long log for them is much faster than for the patterns. Each keyword is the longest
     literal text of one alternative: `can.?t fork|EAGAIN` gives `t fork` and `eagain`.
     """
     words = set()

@@ -77,7 +77,7 @@ class SpecError(NodeagentError):
 
 
 class UsageError(NodeagentError):
-    """The command line asks for something that makes no sense."""
+    """The command line is invalid."""
 
     exit_code = Exit.USAGE
 
@@ -110,7 +110,7 @@ class HostError(NodeagentError):
         hint: str = "",
         retry_after_s: float = 0.0,
     ) -> None:
-        """`retry_after_s` is how long the other side has asked to be left alone."""
+        """`retry_after_s` is how long the other side has asked us to wait."""
         self.retry_after_s = retry_after_s
         self.operation = operation
         self.target = str(target)
@@ -126,7 +126,7 @@ class HostError(NodeagentError):
 
 
 class RetryPostponed(HostError):
-    """A request was not sent, because it backs off. The text is that of its last failure."""
+    """A request was not sent, because it is backing off. The text is that of its last failure."""
 
 
 class NoAnswer(HostError):
@@ -165,9 +165,9 @@ class LoginError(HostError):
 
 
 class WrongMachine(HostError, RefusedError):
-    """Another machine answers at a login than the cluster's directory means; it got no command.
+    """The machine at a login is not the one in the cluster directory. It was sent no command.
 
-    A command that only reads goes on with the other machines, as after any HostError.
+    A read-only command continues with the other machines, as after any HostError.
     """
 
     exit_code = Exit.BLOCKED
@@ -198,7 +198,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> str:
-        """Return the string; call it only where that leaves the program or is computed with."""
+        """Return the string; call this only to send it out or to compute with it."""
         return self._value
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""The limits of a user's files, such as a spec, user-data or a list of machines."""
+"""The size limits for the user's files, such as a spec, user-data or a list of machines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`@frozen_dataclass`, which means `@dataclass(frozen=True)` and takes a sixth of the time.
+"""`@frozen_dataclass`, an equivalent of `@dataclass(frozen=True)` that takes a sixth of the time.
 
 For each frozen class, the standard decorator writes the source of six methods and compiles it. The
 agent loads over 200 such classes, and that would be more than a third of the time of its imports.

@@ -139,22 +139,25 @@ def _expect(json_type: type[Record], value: object, key: str) -> Record:
     return value
 
 
-# -- Declares typed attributes for a JSON object of another program's API.
-#
-#     class Mount(JsonView):
-#         source = text("Source")
-#         driver = text("VolumeOptions.DriverConfig.Name")
-#
-# An attribute is read when it is first used, so a long list of objects costs next to nothing. If
-# its key is missing, null or of another type, it has its empty value: Go leaves empty values out,
-# and no answer may cause a traceback.
+# -- Views of API objects
 
 T = TypeVar("T")
 NANOSECONDS = 1e9  # in a second
 
 
 class JsonView:
-    """A JSON object. `data` has all of it, to be compared or sent back; it may hold passwords."""
+    """A JSON object from another program's API, with typed attributes.
+
+        class Mount(JsonView):
+            source = text("Source")
+            driver = text("VolumeOptions.DriverConfig.Name")
+
+    An attribute is read on first use, so a long list of objects costs next to nothing. If its key
+    is missing, null or of another type, it has its empty value: Go omits empty values, and no
+    response may cause a traceback.
+
+    `data` is the whole object, for comparing it or sending it back. It may contain passwords.
+    """
 
     def __init__(self, data: object = None) -> None:
         if isinstance(data, JsonView):
@@ -195,7 +198,7 @@ def number(path: str, default: int = 0) -> cached_property[int]:
 
 
 def seconds(path: str, default: float = 0.0) -> cached_property[float]:
-    """Declare a duration of Go, which JSON has in nanoseconds."""
+    """Declare a Go duration, which is encoded in nanoseconds."""
     return attribute(path, lambda value: value / NANOSECONDS if isinstance(value, int) else default)
 
 

@@ -19,11 +19,11 @@ from pathlib import Path
 
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
-DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
-# The agent's: the firewall rules for published ports, see agent/features/ports.py.
+DISKS = Path("/etc/nodeagent/disks.json")  # the agent records the disks of STATE and data-root
+# Written by the agent: the firewall rules for published ports, see agent/features/ports.py.
 PORTS = Path("/etc/nodeagent/ports")
 NFT = Path("/usr/sbin/nft")
-# The agent's: the tunnel for overlay networks, see agent/features/encryption.py.
+# Written by the agent: the tunnel for overlay networks, see agent/features/encryption.py.
 WIREGUARD = Path("/etc/nodeagent/wireguard")
 WIREGUARD_SETTINGS = WIREGUARD / "settings.json"
 WIREGUARD_PEERS = WIREGUARD / "peers.conf"
@@ -237,7 +237,7 @@ REBOOT_REQUESTED = RUN / "reboot-asked"
 # that takes effect only with a restart or reload, so that this still happens after a kill.
 
 ENGINE_RESTART_PENDING = RUN / "engine-restart-pending"
-# The port's files have changed, and are not loaded.
+# The files for the Engine's port have changed, and are not loaded yet.
 ENGINE_PORT_PENDING = RUN / "engine-port-pending"
 CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
 CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # systemd has not read the changed file
@@ -248,7 +248,7 @@ PORTS_UNITS_PENDING = RUN / "ports-units-unread"  # systemd has not read that un
 WIREGUARD_PENDING = RUN / "wireguard-unread"  # the files in WIREGUARD are not loaded by their unit
 RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 
-# For one boot: what a single observation cannot find out
+# For one boot: state that has to be remembered between rounds
 
 OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # validated by dockerd before it is used
 NAME_RESOLVED = RUN / "name-resolved"  # DNS_ENVIRONMENT when a name of the cluster first resolved
@@ -258,7 +258,7 @@ CLUSTER_STORE_MISSED = RUN / "engine-store-missed"  # the Engine started without
 # The last start of the Engine after which its containers were checked.
 STOPPED_CONTAINERS_CHECKED = RUN / "stranded-seen"
 
-# For one boot: markers of grace periods. Each holds the time since when a fault has been seen.
+# For one boot: markers of grace periods. Each holds the time when a fault was first seen.
 
 MANAGER_MISMATCH = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul disagree
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer

@@ -1,12 +1,13 @@
-"""The ports of the Engine, the Swarm, Consul and the agent, and the addresses of all nodes."""
+"""The ports of the Engine, the Swarm, Consul and the agent, and the fixed addresses on each node.
+
+docs/security.md lists the ports that a firewall has to allow.
+"""
 
 from __future__ import annotations
 
 from nodeagent.core import paths
 
-# -- The ports of the Engine, the Swarm, Consul and the agent.
-#
-# docs/security.md says which of them a firewall has to let through.
+# -- Ports
 
 ENGINE_PORT = 2376  # an Engine of a classic Swarm, with TLS: IANA's `docker-s`
 CLASSIC_MANAGER_PORT = 4000  # where managers serve the Docker API for the whole cluster
@@ -18,7 +19,7 @@ ENGINE_GOSSIP_PORT = 7946  # TCP and UDP
 
 
 def _consul_port_offset() -> int:
-    """Return `consul.port_offset` of the spec, which only root can read: `install` copies it."""
+    """Return `consul.port_offset` from the copy that `install` makes; the spec needs root."""
     try:
         return int(paths.CONSUL_OFFSET_FILE.read_text("ascii"))
     except (OSError, ValueError):
@@ -38,7 +39,7 @@ FILES_PORT = 8310  # TCP: the program and Consul's image, for new machines; UDP:
 WIREGUARD_PORT = FILES_PORT
 
 
-# -- The addresses that are the same on every node: those of DNS and of the metadata service.
+# -- Fixed addresses
 
 DNS_ADDRESS = "169.254.53.53"  # for containers; link-local, so no router forwards it
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 
-# -- Parses and formats durations, and formats points in time.
+# -- Durations and times
 
 MINUTE_S = 60
 HOUR_S = 3600
@@ -41,7 +41,7 @@ def exact_time(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at))
 
 
-# -- Units of size, in bytes, and sizes for people.
+# -- Sizes
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -56,7 +56,12 @@ def format_size(size_bytes: int) -> str:
     return f"{-(-size_bytes // 1024)} KiB"
 
 
-# -- Compares version strings.
+def is_disk_full(free_bytes: int, size_bytes: int) -> bool:
+    """Whether less than 5 % is free, and less than 512 MiB."""
+    return free_bytes < min(size_bytes / 20, GIB / 2)
+
+
+# -- Versions
 
 
 def version_numbers(version: str) -> tuple[int, ...]:
@@ -66,8 +71,3 @@ def version_numbers(version: str) -> tuple[int, ...]:
     is split into several.
     """
     return tuple(int(number) for number in re.findall("[0-9]{1,18}", version))
-
-
-def is_disk_full(free_bytes: int, size_bytes: int) -> bool:
-    """Whether less than 5 % is free, and less than 512 MiB."""
-    return free_bytes < min(size_bytes / 20, GIB / 2)

@@ -4,8 +4,8 @@ Those quote the logs, configuration and command lines of other programs, so any 
 secret. Hexadecimal digests and ids are kept, because they are needed for comparisons. No pattern
 recognises half of a secret, so `shorten` redacts before it cuts.
 
-No pattern finds a password that stands alone. So this is not what keeps secrets from workers: see
-shared/records/kv_keys.py.
+No pattern finds a password that stands alone. So this filter is not what protects secrets from
+workers: see shared/records/kv_keys.py.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def redact_options(value: Any, key: str = "") -> Any:
     return value
 
 
-# -- Shortens text that quotes another program, without cutting a word or a secret in two.
+# -- Shortening
 
 MAX_LINE_LENGTH = 600
 _ELLIPSIS = " …"

@@ -84,5 +84,5 @@ def columns() -> int:
 
 
 def fix_columns() -> int | None:
-    """Return the width for a fix: None in a terminal; else so wide that it stays on one line."""
+    """Return the width for a fix: None on a terminal, otherwise enough for a single line."""
     return None if sys.stdout.isatty() else 4096

@@ -1,4 +1,4 @@
-"""Chooses this machine's cluster address from among its IPv4 addresses.
+"""Chooses this machine's cluster address, and fills in values from the provider's metadata.
 
 The spec's `address` is the same on all machines, so it is usually a network or an interface, and
 may match several addresses. `cluster_address` picks the one at which other machines reach this one
@@ -7,6 +7,10 @@ node that is in a cluster keeps the address it has there.
 
 Consul, the Swarm and the certificates all store the result, so no change to this module may give a
 running node a different address.
+
+Because one spec serves all machines, it can also say `metadata:private` for the address and
+`metadata:region` for the datacenter or a label. A machine with such a spec queries the metadata
+service once per boot, and caches the answer in paths.METADATA.
 """
 
 from __future__ import annotations
@@ -212,11 +216,7 @@ def interface_with_address(address: str, interfaces: Interfaces) -> str:
     return next((entry.name for entry in interfaces if str(_ip(entry)) == address), "")
 
 
-# -- Fills in the values of a spec that come from the provider's metadata service.
-#
-# One spec serves all machines. It can say `metadata:private` for the address and `metadata:region`
-# for the datacenter or a label. A machine queries the service once per boot, and caches the answer
-# in paths.METADATA. It never does so if the spec has no such value.
+# -- Provider metadata
 
 
 def fetch_metadata(spec: Spec, host: Host) -> Spec:
@@ -267,7 +267,7 @@ def needs_metadata(spec: Spec) -> bool:
 
 
 def _fill_placeholders(spec: Spec, droplet: Droplet) -> Spec:
-    """Replace the placeholders; that of the address remains if there is no private network."""
+    """Replace the placeholders; the address placeholder stays if there is no private network."""
     if spec.address == METADATA_PRIVATE and droplet.private_address:
         spec = replace(spec, address=droplet.private_address)
     if spec.datacenter == METADATA_REGION:

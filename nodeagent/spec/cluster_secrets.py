@@ -1,4 +1,4 @@
-"""The cluster's secrets: the cluster key, and the keys and tokens that are derived from it.
+"""The cluster key, the keys and tokens that are derived from it, and the file `secrets.json`.
 
 A server's `secrets.json` holds the cluster key. A worker's file holds only the derived keys that it
 needs to be a member. All keys that the nodes share are derived from seeds of 32 bytes, one for each
@@ -9,7 +9,9 @@ one) is accepted too.
 The derivations must stay the same in every later version, or the nodes of a running cluster could
 no longer communicate. tests/unit/machine/pki/test_local_pki.py pins the values.
 
-The file `secrets.json` holds them. A worker asks the servers for its own token and certificate.
+A worker asks the servers for its own token and certificate: see `worker_requests.py`.
+
+People copy `secrets.json` by hand, so its errors say exactly what is wrong, but never show a value.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ class DerivedKeys:
 
 
 def new(pki: Pki, now: float) -> ServerSecrets:
-    """Make the secrets of a new cluster."""
+    """Generate the secrets of a new cluster."""
     cluster_key = pki.seed()
     authority = pki.authority(cluster_key, now)
     return ServerSecrets(cluster_key, authorities=(authority,), rotated={})
@@ -117,7 +119,7 @@ def for_workers(server: ServerSecrets, cluster: Cluster, pki: Pki, now: float) -
     )
 
 
-# -- keys derived from the seeds
+# -- Derived keys
 
 
 def gossip_key(pki: Pki, seed: Secret) -> Secret:
@@ -173,12 +175,12 @@ def unseal(server: ServerSecrets, sealed: str, pki: Pki) -> Secret | None:
     return None
 
 
-# -- a node's own tokens
+# -- A node's own tokens
 
 
 @dataclass(frozen=True, repr=False)
 class _StoredNodeTokens:
-    """`NodeTokens` as its file has them, in plain text."""
+    """`NodeTokens` as stored in their file, in plain text."""
 
     recovery: str
     tokens: Mapping[str, str]
@@ -247,7 +249,7 @@ def _as_base64(data: bytes) -> Secret:
     return Secret(base64.b64encode(data).decode())
 
 
-# -- the CAs for Engines' ports, of classic Swarms
+# -- CAs for classic Swarm
 
 
 class EngineAuthority(NamedTuple):
@@ -286,9 +288,7 @@ def pem_blocks(pem: str, kind: str) -> tuple[str, ...]:
     return tuple(re.findall(frame, pem, re.DOTALL))
 
 
-# -- Reads and writes `secrets.json`.
-#
-# People copy that file by hand, so the errors say exactly what is wrong, but never show a value.
+# -- Reading and writing secrets.json
 
 
 # New keys would not match a running cluster, so these hints do not suggest `nodeagent secrets new`.
@@ -404,7 +404,7 @@ def parse(text: str, file: str, role: Role, pki: Pki) -> Secrets:
 
 
 def _parse_object(text: str, role: Role) -> JsonObject:
-    """Return the text's JSON object; raises _InvalidSecrets, also if it is for another role."""
+    """Return the text's JSON object; raises _InvalidSecrets if invalid or for another role."""
     try:
         data = text.encode("utf-8", "surrogateescape")  # the file's bytes
         if not data.strip():
@@ -428,7 +428,7 @@ def _parse_object(text: str, role: Role) -> JsonObject:
 
 
 def _read_server_secrets(data: JsonObject) -> ServerSecrets:
-    """Raises _InvalidSecrets, also if a purpose has two seeds and is not being rotated."""
+    """Raises _InvalidSecrets. A purpose may have two seeds only while it is being rotated."""
     _check_names(data, ServerSecrets)
     rotated = data.get("rotated", {})
     if not isinstance(rotated, dict) or set(rotated) - set(PURPOSES):

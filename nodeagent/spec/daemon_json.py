@@ -1,8 +1,9 @@
-"""Merges the Engine's options: those that its owner has set, and those that the spec asks for.
+"""Reads daemon.json and dockerd's flags, and merges the user's options with those of the spec.
 
 All functions are pure. The step `engine` writes the result to daemon.json and keeps an
 `EngineOptionsRecord` of it, by which the next merge distinguishes our options from the owner's.
-`start_failures.py` has the options that an Engine refuses.
+This module also decides whether a change needs a restart. `start_failures.py` finds the options
+that an Engine rejects.
 
 Merging and comparing work on a flat mapping, in which each entry of `log-opts` is an option of its
 own, such as `log-opts max-size`: the owner may have set one of them and left the others to us.
@@ -50,10 +51,8 @@ CONTAINERD_ERROR = re.compile(r"failed to dial \S*containerd|failed to start con
 CLUSTER_STORE_OPTIONS = ("cluster-store", "cluster-advertise")
 # The local Consul agent: the Engine accepts only one address.
 CLUSTER_STORE_URL = f"consul://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
-CLUSTER_STORE_REMOVED_IN = (
-    23,
-    0,
-)  # moby v23.0.0 cmd/dockerd/daemon.go: no store outside the Engine
+# moby v23.0.0 cmd/dockerd/daemon.go supports no store outside the Engine.
+CLUSTER_STORE_REMOVED_IN = (23, 0)
 
 # Without these the Engine cannot be in a classic Swarm, or its port is open to anybody.
 REQUIRED_IN_CLASSIC = frozenset(
@@ -61,7 +60,7 @@ REQUIRED_IN_CLASSIC = frozenset(
 )
 
 # Options whose values messages may show: they go to the journal and to Consul. Any other may be a
-# secret; proxies, for one, are given with passwords.
+# secret; proxy URLs, for example, can contain passwords.
 SAFE_TO_SHOW = frozenset(
     (
         "log-driver",
@@ -184,7 +183,7 @@ def digest(*texts: str | None) -> str:
     return hashlib.sha256(encoded).hexdigest()[:16]
 
 
-# -- files and command lines
+# -- Reading and writing
 
 
 def parse(text: str | None) -> Options:
@@ -245,7 +244,7 @@ def has_cluster_store(text: str | None) -> bool:
     return "cluster-store" in (text or "")
 
 
-# -- flat options
+# -- Flat options
 
 
 def flatten(options: Mapping[str, Any]) -> Options:
@@ -302,7 +301,7 @@ def _top_level_key(flat_key: str) -> str:
     return flat_key.split()[0]
 
 
-# -- merging
+# -- Merging
 
 
 def classic_swarm_options(address: str, *, has_store: bool) -> Options:
@@ -344,7 +343,7 @@ def merge(
     The same goes for the cluster store and TLS of a classic Swarm. Our defaults (log rotation, DNS
     servers, MTU) yield to the owner's values, in the file or on the command line.
 
-    `dns_servers` are the DNS servers for containers. `classic_swarm_options` is the result of
+    `dns_servers` are the DNS servers for containers. `classic` is the result of
     `classic_swarm_options`, or {} for a node in a native Swarm. `mtu` is for overlay networks, if
     they need one.
     """
@@ -463,7 +462,7 @@ def _flag_sets_value(flag: DockerdFlag, key: str, value: Any) -> bool:
     return list(flag.values) == wanted_values
 
 
-# -- what is ours, and what has changed
+# -- Ownership and comparison
 
 
 def our_options(options: Options, old_file: Options, record: EngineOptionsRecord) -> Options:
@@ -512,7 +511,7 @@ def is_same(one_file: Options, other_file: Options) -> bool:
     return flatten(one_file) == flatten(other_file)
 
 
-# -- Decides which changes of daemon.json an Engine can reload, and which need a restart.
+# -- Reload or restart
 
 # The options that a running Engine reloads on SIGHUP and that GET /info shows afterwards (moby
 # daemon/reload.go, 20.10 to 28.5).
@@ -556,7 +555,7 @@ def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> b
     return changed <= reloadable & new.keys()  # SIGHUP does not reset a removed option
 
 
-# -- Parses the flags on dockerd's command line into options, under their names in daemon.json.
+# -- Flags of dockerd
 
 SHORT_FLAGS = {
     "H": "hosts",

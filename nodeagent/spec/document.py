@@ -1,8 +1,9 @@
-"""The one reader of users' files, which keeps each within limits of size, depth and values.
+"""Reads the user's YAML and JSON files within safe limits, and explains syntax errors.
 
 A file of a few hundred bytes can stand for gigabytes through YAML's aliases, and PyYAML needs
 minutes for a few megabytes. So nothing else loads YAML, and a parser of another format counts what
-it reads with a `ValueCounter`. docs/cluster-directory.md has the limits for users.
+it reads with a `ValueCounter`. docs/cluster-directory.md lists the limits on size, nesting and
+number of values.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class SpecLimitError(SpecError):
 
 
 class LimitError(ValueError):
-    """A file is past a limit. `excess` completes "it has", as in "more than 100 bytes"."""
+    """A file exceeds a limit. `excess` completes "it has", as in "more than 100 bytes"."""
 
     def __init__(self, excess: str, fix: str = SizeLimit.fix) -> None:
         super().__init__(f"{excess} ({fix})")
@@ -211,7 +212,7 @@ def compose(
         check_size(text, ANY_YAML)
         tree: yaml.Node | None = yaml.compose(text, loader)
         if tree is not None:
-            _check_written_out(tree)
+            _check_expanded_size(tree)
     return tree
 
 
@@ -229,8 +230,8 @@ def construct(node: yaml.Node, file: str = "") -> Any:
         return yaml.constructor.SafeConstructor().construct_document(node)
 
 
-def _check_written_out(tree: yaml.Node) -> None:
-    """Raise LimitError unless a tree is within the limits when each alias counts as its value."""
+def _check_expanded_size(tree: yaml.Node) -> None:
+    """Raise LimitError unless a tree is within the limits with its aliases expanded."""
     counter = ValueCounter(MAX_YAML_VALUES, ANY_YAML.max_bytes)
     pending = [(tree, 0)]
     while pending:
@@ -265,11 +266,7 @@ def _as_spec_error(text: str, file: str, example: str) -> Iterator[None]:
         raise SpecError((Problem(file, None, "", message, "put it in single quotes"),)) from None
 
 
-# -- Handles YAML mappings with arbitrary keys, such as `engine.options`.
-#
-# PyYAML's constructor turns keys such as `on` and `1` into other types, and silently keeps the last
-# of two equal keys. These functions work on the nodes before the constructor runs, when each key is
-# still as it was written and has its line number.
+# -- Mappings with arbitrary keys
 
 STRING_TAG = "tag:yaml.org,2002:str"  # the YAML tag of a string
 
@@ -295,7 +292,10 @@ def mappings(node: yaml.Node) -> Iterator[yaml.MappingNode]:
 
 
 def tag_keys_as_strings(node: yaml.Node) -> None:
-    """Have the constructor return each key in a node as the text that was written."""
+    """Make the constructor return each key in a node as the text that was written.
+
+    Otherwise PyYAML turns keys such as `on` and `1` into other types.
+    """
     for mapping in mappings(node):
         for key, _ in mapping.value:
             if isinstance(key, yaml.ScalarNode):
@@ -303,7 +303,10 @@ def tag_keys_as_strings(node: yaml.Node) -> None:
 
 
 def repeated_keys(node: yaml.Node) -> Iterator[RepeatedKey]:
-    """Yield each repetition of a key in one mapping, for all mappings in a node."""
+    """Yield each repetition of a key in one mapping, for all mappings in a node.
+
+    This works on nodes, because PyYAML's constructor silently keeps the last of two equal keys.
+    """
     for mapping in mappings(node):
         first_lines: dict[str, int] = {}
         for key, _ in mapping.value:
@@ -316,23 +319,23 @@ def repeated_keys(node: yaml.Node) -> Iterator[RepeatedKey]:
                 first_lines[key.value] = line
 
 
-# -- Explains errors in the syntax of a YAML file.
-#
-# People write these files by hand, or copy them from a web page or a word processor. This module
-# finds the mistakes that result, and explains them in plain terms. PyYAML's own messages name the
-# position where its parser gave up, which is often a line or two below the mistake.
+# -- Syntax errors
 
 # A daemon.json that was pasted below its key, at the margin or in the key's own column.
 _UNINDENTED_BRACE = re.compile(r"^( *)options: *\r?\n\1?\{", re.MULTILINE)
-_ENTRY = re.compile(
-    r"(?P<indent> *)(?P<name>[\w.-]{1,64}:|-)(?= |$)"
-)  # a key, or an item of a list
+# A key, or an item of a list.
+_ENTRY = re.compile(r"(?P<indent> *)(?P<name>[\w.-]{1,64}:|-)(?= |$)")
 
 
 def _syntax_problems(
     error: yaml.reader.ReaderError | yaml.MarkedYAMLError, text: str, file: str
 ) -> list[Problem]:
-    """Return the problems that explain an error which the YAML parser raised for `text`."""
+    """Return the problems that explain an error which the YAML parser raised for `text`.
+
+    People write these files by hand, or copy them from a web page or a word processor. PyYAML's own
+    messages give the position where its parser gave up, which is often a line or two below the
+    mistake.
+    """
     if isinstance(error, yaml.reader.ReaderError):
         text_before = text[: error.position]
         line = text_before.count("\n") + 1
@@ -442,7 +445,7 @@ def describe_lookalike(text: str) -> str:
         category = unicodedata.category(character)
         if category == "Cf":  # such as a zero-width space, which comes along from web pages
             return f"{name} is invisible: take it out"
-        # Word processors put in dashes (Pd) and quotation marks (Pi, Pf) by themselves.
+        # Word processors put in dashes (Pd) and quotation marks (Pi, Pf) automatically.
         typographic = {"Pd": "-", "Pi": '"', "Pf": '"'}
         plain = typographic.get(category) or unicodedata.normalize("NFKC", character)
         if plain == " ":

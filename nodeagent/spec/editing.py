@@ -36,7 +36,12 @@ _Dumper.add_representer(list, _represent_list)
 
 
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
-    """Return a text that reads as `desired`, made by setting or removing only these keys in it."""
+    """Return a text that reads as `desired`, made by setting or removing only these keys in it.
+
+    The text is edited at the positions that PyYAML reports, which keeps its comments, order and
+    layout. The result is parsed again. If it is not the desired spec, as can happen with anchors,
+    the whole text is regenerated instead.
+    """
     values = flatten(desired)
     with contextlib.suppress(SpecError):
         edited = text if text.endswith("\n") or not text else f"{text}\n"
@@ -48,7 +53,7 @@ def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
 
 
 def lines_by_key(text: str) -> dict[Key, int]:
-    """Return the line of every key in a valid YAML text, also of those that name sections."""
+    """Return the line of every key in a valid YAML text, including the keys of sections."""
     return dict(_keys_below(document.compose(text), ()))
 
 
@@ -80,7 +85,7 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
 
 
 def _set_key(text: str, key: Key, values: Settings) -> str:
-    """Rewrite the innermost entry on the way to `key` that stands on lines of its own."""
+    """Rewrite the innermost entry on the way to `key` that occupies whole lines."""
     section = document.compose(text)
     if section is None:  # it is empty, or has only comments
         return text + _entry_text(key[:1], values, indent=0)
@@ -138,7 +143,7 @@ def _dump(content: dict[str, Any]) -> str:
     return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
 
-# -- A spec as a flat mapping of settings, in which two specs can be compared key by key.
+# -- Flat settings
 
 
 def flatten(cluster: Cluster) -> dict[Key, Any]:

@@ -1,4 +1,13 @@
-"""The keys of daemon.json, and the validation of `engine.options` against them."""
+"""The keys of daemon.json, and the validation of `engine.options` against them.
+
+The tables of keys make it possible to find mistakes in a spec on a machine that has no Engine.
+`diagnose` also uses them for Engines before 23.0, which lack `dockerd --validate`. They are valid
+for all minor versions from 20.10 to 29.7. To extend them for a newer Engine, read daemon/config and
+the flags of cmd/dockerd in moby.
+
+People paste a whole daemon.json into `engine.options`. So each option is validated separately, and
+every problem is reported with the line of its key.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +19,7 @@ from typing import Any
 
 from nodeagent.core.port_numbers import DNS_ADDRESS
 
-# -- The keys of daemon.json: types, values, and which versions of the Engine have them.
-#
-# With these tables, mistakes in a spec are found on a machine that has no Engine. `diagnose` uses
-# them for Engines before 23.0, which cannot check a file; a newer Engine checks the file itself,
-# with `dockerd --validate`.
-#
-# The tables hold for all minor versions from 20.10 to 29.7. To extend them for a newer Engine, read
-# its daemon/config and the flags of cmd/dockerd in moby.
+# -- Options that any Engine accepts
 
 # Keyed by the Python type of the value, and by what messages call that type. Fields of moby's
 # daemon/config for which cmd/dockerd has no flag are not listed if the Engine refuses them.
@@ -200,11 +202,7 @@ def _keys_and_values(value: Any) -> Iterator[Any]:
         yield value
 
 
-# -- Converts, refuses and warns of `engine.options`, into which people paste a whole daemon.json.
-#
-# The part above knows what any Engine accepts. This one adds what a node's Engine
-# cannot have. Each option is refused by itself, so that every problem is reported with the line of
-# its key.
+# -- Options in a spec
 
 _SET_FOR_CLASSIC = "nodeagent sets it for a classic Swarm, and a native Swarm excludes it"
 # Keys of daemon.json that `engine.options` cannot have, each with the reason.
@@ -221,7 +219,7 @@ FORBIDDEN_OPTIONS = {
 _REMOVE_IT = "remove it"
 _HINT_FOR_HOSTS = "remove it; from another computer, use DOCKER_HOST=ssh://USER@HOST"
 
-# Values that ask for nothing but what the Engine does without the key.
+# Values that are the same as the Engine's defaults.
 _DEFAULT_VALUES: dict[str, tuple[Any, ...]] = {
     "live-restore": (False,),
     "cluster-store": ("",),
@@ -241,7 +239,7 @@ LOG_OPTIONS = ("log-driver", "log-opts")  # either one replaces nodeagent's log 
 
 
 def normalize_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options with the types that daemon.json needs, less those in `_DEFAULT_VALUES`."""
+    """Return the options with the types that daemon.json needs, omitting default values."""
     normalized = {}
     for key, value in _normalize_types(options).items():
         if value not in _DEFAULT_VALUES.get(key, ()):
@@ -286,7 +284,7 @@ def _storage_driver_problem(name: str) -> str:
 
 
 def option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Yield a key, a message and a hint for each option that an Engine may accept to its harm."""
+    """Yield a key, a message and a hint for each option that is valid but probably harmful."""
     if options.get("iptables") is False:
         message = "iptables is false, so containers reach no other network, and published ports "
         message += "of services do not answer"

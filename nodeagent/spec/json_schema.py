@@ -1,4 +1,4 @@
-"""Generates the JSON Schema of the spec from the dataclasses in keys_and_defaults/."""
+"""Generates the JSON Schema of the spec from the dataclasses in keys.py."""
 
 from __future__ import annotations
 

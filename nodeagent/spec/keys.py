@@ -24,7 +24,7 @@ from nodeagent.spec import engine_options, value_types
 
 KEY_PREFIX = "nodeagent/{}/"  # in Consul's KV store, with the cluster's name
 
-# -- The values of the top-level keys.
+# -- Types of top-level values
 
 MAX_SERVERS = 9
 
@@ -128,7 +128,7 @@ REQUIREMENT = value_types.string_matching(
 )
 
 
-# -- The sections.
+# -- Sections
 
 
 def spec_key(
@@ -140,9 +140,9 @@ def spec_key(
 ) -> Any:
     """Return a field for one key of the spec.
 
-    `kind` is a dataclass if the key has a section of keys below it. `doc` says what the key is for.
-    A key without a default has to be given. `documented_default` is what docs/spec.md shows, if a
-    cluster file has another default than a node's spec.
+    `kind` is a dataclass if the key has a section of keys below it. `doc` describes the key for
+    users. A key without a default is required. `documented_default` is what docs/spec.md shows, if
+    a cluster file has another default than a node's spec.
     """
     metadata = {"kind": kind, "doc": doc, "documented_default": documented_default or default}
     return dataclasses.field(default=default, metadata=metadata)
@@ -240,7 +240,7 @@ class Backups:
 
     @property
     def send_command(self) -> str | None:
-        """Return `send`; without it, backups go where those of the volumes do."""
+        """Return `send`; by default, cluster backups are stored with the volume backups."""
         if self.send is None and self.volumes.repository:
             return SEND_TO_RESTIC
         return self.send
@@ -374,7 +374,7 @@ class Dns:
 
 @frozen_dataclass(kw_only=True)
 class Log:
-    """The log driver of containers that name none themselves."""
+    """The default log driver and log rotation for containers."""
 
     driver: Literal["json-file", "local"] = spec_key(
         value_types.one_of("json-file", "local"), "Docker's `log-driver`", "json-file"
@@ -487,7 +487,7 @@ PORTS = value_types.ValueType(
 
 @frozen_dataclass(kw_only=True)
 class Ports:
-    """Who reaches the ports that containers publish, and the cluster's own."""
+    """Who can reach the published ports and the cluster's own ports."""
 
     public: tuple[str, ...] | None = spec_key(
         PORTS,
@@ -521,7 +521,7 @@ PROGRAM = value_types.string_matching(r"/\S+", "an absolute path")
 
 @frozen_dataclass(kw_only=True)
 class Reaper:
-    """When a machine that is gone for good is taken out of the cluster."""
+    """When a node that no longer exists is removed from the cluster."""
 
     after: str = spec_key(
         GRACE,
@@ -620,7 +620,7 @@ WINDOW = value_types.string_matching(
 
 @frozen_dataclass(kw_only=True)
 class Updates:
-    """What the cluster updates by itself, one node at a time; nothing without a window."""
+    """Automatic updates, one node at a time. Without a window, nothing is updated."""
 
     window: str | None = spec_key(
         WINDOW,
@@ -648,7 +648,7 @@ class Updates:
     )
 
 
-# -- The top-level keys.
+# -- Top-level keys
 
 
 @frozen_dataclass(kw_only=True)

@@ -1,6 +1,6 @@
 """Reads and writes a spec: one node's desired state (`node.yaml`), or a cluster file.
 
-The keys and their default values are in `keys_and_defaults/`; a node's spec adds only its role.
+The keys and their default values are in `keys.py`; a node's spec adds only its role.
 
 Reading is strict. An unknown or repeated key, or a value of the wrong type, is rejected, because a
 mistake that passes here shows up only on a machine that has no console. All problems of a file are
@@ -36,7 +36,6 @@ from nodeagent.spec.keys import (
     server_names,
     spec_key,
 )
-from nodeagent.spec.value_types import allowed_labels
 
 Role = Literal["server", "worker"]
 T = TypeVar("T")
@@ -78,14 +77,21 @@ NodeSpec = NewType("NodeSpec", Spec)
 
 
 class Reader:
-    """Reads one text. It continues after a problem, so that all problems are found."""
+    """Turns the YAML of one spec into dataclasses, and collects all of its problems.
+
+    The fields of a dataclass define the keys. Each field's metadata has a `kind`, the `ValueType`
+    that validates its value, and a `doc`, which describes the key. A `kind` that is itself a
+    dataclass stands for a section of keys.
+
+    The reader works on YAML nodes instead of Python values, because only nodes have line numbers.
+    """
 
     def __init__(self, file: str) -> None:
         self.file = file
         self.problems: list[Problem] = []
         self.lines: dict[str, int] = {}  # where each key was first given, as `consul.image`
         self.sections: set[str] = set()  # those that were given with a mapping, as `engine.log`
-        self.engine_options: dict[str, Any] = {}  # the valid ones, also if the text has problems
+        self.engine_options: dict[str, Any] = {}  # the valid ones, even if the text has problems
 
     def add_problem(self, path: str, message: str, hint: str = "", line: int | None = None) -> None:
         """Add a problem with a key; its line is that of the key unless another one is given."""
@@ -94,7 +100,7 @@ class Reader:
         self.problems.append(problem)
 
     def read(self, text: str, cls: type) -> Any:
-        """Return the text as a `cls`, or None if it has problems; raises SpecError for no YAML."""
+        """Return the text as a `cls`, or None if it has problems; raises SpecError for bad YAML."""
         tree = document.compose(text, self.file, loader=document.LoaderWithoutAnchors)
         if isinstance(tree, yaml.MappingNode):
             return self._read_mapping(cls, tree, "")
@@ -193,6 +199,9 @@ class Reader:
         return self.engine_options
 
 
+# -- Hints for mistakes
+
+
 def _typo_hint(value: Any, kind: value_types.ValueType) -> str:
     """Describe the typo that may have made a value invalid; "" if none is found."""
     if not isinstance(value, str):
@@ -214,8 +223,8 @@ def _hint_for_misplaced(name: str, node: yaml.Node, section: type, prefix: str) 
     matches = [path for path in _key_paths(section, prefix) if path.endswith(f".{name}")]
     if len(matches) != 1:
         return ""
-    *sections, _ = matches[0].split(".")
-    line = f"{name}: {_value_for_hint(matches[0], node)}"
+    *sections, key = matches[0].split(".")
+    line = f"{key}: {_value_for_hint(matches[0], node)}"
     for outer in reversed(sections):
         line = f"{outer}: {{{line}}}"
     return f"it belongs below {'.'.join(sections)}: write `{line}`"
@@ -302,7 +311,7 @@ def with_consul_image(cluster: Cluster, image: str) -> Cluster:
 def for_role(cluster: Cluster, role: Role) -> Spec:
     """Return the spec of a node with this role.
 
-    A worker gets neither of the owner's commands: it never runs them, and they may have a password.
+    A worker gets neither backup command: it never runs them, and they may contain a password.
     """
     values = {field.name: getattr(cluster, field.name) for field in dataclasses.fields(Cluster)}
     if role == "worker":
@@ -312,7 +321,7 @@ def for_role(cluster: Cluster, role: Role) -> Spec:
 
 def _with_worker_labels(cluster: Cluster) -> Cluster:
     """Return the cluster with its own `labels` as the ones that workers may give themselves."""
-    return dataclasses.replace(cluster, worker_labels=allowed_labels(cluster.labels))
+    return dataclasses.replace(cluster, worker_labels=value_types.allowed_labels(cluster.labels))
 
 
 def dump(spec: Any) -> dict[str, Any]:
@@ -337,11 +346,11 @@ def tuple_as_list(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-# -- Refuses a spec whose keys contradict each other, or that lacks a key which another needs.
+# -- Rules for several keys
 
 
 def _check_log_options(reader: Reader) -> None:
-    """Check that logging is configured in one place, also in a text that has other problems."""
+    """Check that logging is configured in one place, even in a text that has other problems."""
     if "engine.log" not in reader.sections:
         return
     hint = f"keep one of the two; engine.log is on line {reader.lines['engine.log']}"

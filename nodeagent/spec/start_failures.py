@@ -150,7 +150,7 @@ def has_feature(options: Options, name: str) -> bool:
     return isinstance(features, dict) and features.get(name) is True
 
 
-# -- the cluster store of a classic Swarm
+# -- Cluster store
 
 
 def _cluster_store_problem(options: Options, build: str, *, has_consul: bool) -> str:
@@ -171,7 +171,7 @@ def store_removed_message(key: str, build: str) -> str:
     return f"{key} was removed in Docker Engine 23.0 and this is {build}"
 
 
-# -- logs
+# -- Logs
 
 
 def _log_problem(options: Options, build: str) -> str:
@@ -224,7 +224,7 @@ def _can_compress(driver: str, opts: Mapping[str, str]) -> bool:
     return has_size and max_file not in ("0", "1")
 
 
-# -- networks and registries
+# -- Networks and registries
 
 
 def _network_problem(options: Options) -> str:

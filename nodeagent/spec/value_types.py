@@ -196,7 +196,7 @@ def _normalize_size(text: str) -> str:
     return text.lower().replace(" ", "").rstrip("ib")
 
 
-# The types that are not particular to one key; the others are in keys_and_defaults/.
+# General-purpose types. Those that belong to a single key are in keys.py.
 
 NETWORK = ValueType(
     "a network such as 192.0.2.0/24, or an address",
@@ -208,7 +208,7 @@ ANY_NETWORK = ValueType(
     {"type": "string", "pattern": r"^(?:[0-9A-Fa-f.:]+(/[0-9]+)?)$"},
     rule=_any_network_hint,
 )
-# The reader has each of the keys validated by engine_options.py.
+# The spec's reader validates each key with engine_options.py.
 OPTIONS = ValueType(
     "a mapping of daemon.json's keys to values",
     {"type": "object"},
@@ -242,18 +242,19 @@ IMAGE = string_matching(r"[a-z0-9][A-Za-z0-9_./:@-]*", "an image reference, such
 LOCATION = string_matching(r"(https?://\S+|/\S+)", "an absolute path, or an http(s) URL")
 
 
-# -- Writes and evaluates the entries of `worker_labels` that allow a label to one worker only.
-#
-# Such an entry is `database=true:on:db1`. Earlier releases accept it, as a value that no worker
-# asks for. So `push` also writes the plain `database=true` for them, which the other entry
-# overrules here.
+# -- Entries of worker_labels
 
 _SEPARATOR = ":on:"
 _MAX_VALUE_LENGTH = 100  # of an entry, in all releases
 
 
 def label_only_on(entry: str, node: str) -> str:
-    """Return what limits the entry `NAME` or `NAME=VALUE` to one worker."""
+    """Return the entry that limits `NAME` or `NAME=VALUE` to one worker: `database=true:on:db1`.
+
+    Earlier releases accept such an entry, as a value that no worker asks for. So `push` also writes
+    the plain `database=true` for them. In `allows_label`, the limited entry overrides the plain
+    one.
+    """
     name, _, value = entry.partition("=")
     suffix = f"{_SEPARATOR}{short_hostname(node)}"
     return f"{name}={value[: _MAX_VALUE_LENGTH - len(suffix)]}{suffix}"

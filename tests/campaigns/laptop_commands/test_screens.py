@@ -104,7 +104,7 @@ def test_a_line_that_the_terminal_breaks_is_noticed(site: Site) -> None:
 
 def test_help_and_mistakes(site: Site) -> None:
     site.type("nodeagent --help")
-    for group in ("create a cluster", "change a cluster", "look at a cluster"):
+    for group in ("create a cluster", "change a cluster", "inspect a cluster"):
         for verb in GROUPS[group]:
             site.type(f"nodeagent {verb} --help")
     site.type("nodeagent psuh demo", Exit.USAGE)

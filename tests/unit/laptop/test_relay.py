@@ -134,7 +134,10 @@ def test_forget_asks_wherever_the_options_are(server: Path, line: str) -> None:
         (["pause", "demo", "--node", ""], "--node needs the name"),
         (["resume", "demo", "--node="], "--node needs the name"),
         (["reset", "demo", "--node", ""], "--node needs the name"),
-        (["secrets", "-v", "new", "demo", "keys.json"], "secrets new takes no cluster's"),
+        (
+            ["secrets", "-v", "new", "demo", "keys.json"],
+            "secrets new does not take a cluster directory",
+        ),
     ],
 )
 def test_a_refused_command_reaches_no_machine(

@@ -163,6 +163,6 @@ def test_a_verb_for_nodes_refuses_the_owners_computer(
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     with recording_changes() as changes:
         assert main(line.split()) == Exit.USAGE
-    assert "this machine is not a node: name the cluster's directory" in capfd.readouterr().err
+    assert "this machine is not a node: specify the cluster directory" in capfd.readouterr().err
     assert [each for each in changes if "__pycache__" not in each] == []
     assert machines.calls == []

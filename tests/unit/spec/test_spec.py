@@ -157,7 +157,7 @@ def changed(line: str) -> str:
         pytest.param(
             GOOD.replace("role: server\n", ""),
             "node.yaml: role: is missing; allowed: server or worker "
-            "(what this node is; manager means server; a cluster file has none)",
+            "(this node's role; `manager` is accepted for `server`. A cluster file has no role)",
             id="no-role",
         ),
         pytest.param(
