@@ -91,7 +91,7 @@ BROKEN_WITHOUT_ROUTES = ("use.names", "use.packages", "use.ports", "eng.dns")
 
 
 def _check_address(facts: Facts) -> Iterator[Finding]:
-    """Find a cluster address that is gone, ambiguous in the spec, on a dead interface, or new."""
+    """Find a cluster address that is lost, ambiguous in the spec, on a dead interface, or new."""
     problem = facts[INTERFACES]["problem"]  # why the spec's `address` selects no address here
     recorded = _recorded_address(facts)
     own_name, own_interface = cluster_interface(facts)
@@ -132,7 +132,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
 
 
 def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
-    """Return the failure for a cluster address that is gone, or whose network is not up yet.
+    """Return the failure for a cluster address that is lost, or whose network is not up yet.
 
     Return None if the node has no recorded address and no faulty interface explains the problem.
     """

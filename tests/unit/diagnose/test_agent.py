@@ -1,4 +1,4 @@
-"""Which of the files of nodeagent others than root can change."""
+"""Files of nodeagent that users other than root can change."""
 
 from __future__ import annotations
 

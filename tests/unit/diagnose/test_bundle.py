@@ -1,4 +1,4 @@
-"""What leaves a node by `diagnose` holds no secret, and can be judged again elsewhere."""
+"""A bundle contains no secrets, and can be checked again on another machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks that show what the steps `port` and `engine` say, with these steps' own messages."""
+"""On a classic Swarm's node, checks pass on the messages of the steps `port` and `engine`."""
 
 from __future__ import annotations
 

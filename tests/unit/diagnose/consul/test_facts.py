@@ -1,4 +1,4 @@
-"""What the sources about Consul make of what a node shows."""
+"""The facts about Consul, from recorded answers, files and logs."""
 
 from __future__ import annotations
 

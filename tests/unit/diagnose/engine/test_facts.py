@@ -1,4 +1,4 @@
-"""What is seen of the Engine, on machines made of recorded outputs."""
+"""The facts about the Engine, from recorded outputs."""
 
 from __future__ import annotations
 

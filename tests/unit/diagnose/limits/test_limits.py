@@ -1,4 +1,4 @@
-"""What the checks of limits say of the texts in /proc and /sys."""
+"""The findings about limits, for given contents of /proc and /sys."""
 
 from __future__ import annotations
 
