@@ -64,7 +64,7 @@ READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS
 
 
 def relay(
-    cluster: RemoteCluster, verb: str, words: Sequence[str], answers: IO[bytes] | None
+    cluster: RemoteCluster, subcommand: str, words: Sequence[str], answers: IO[bytes] | None
 ) -> int:
     """Run `restore` or `move` on a server, and return its exit code.
 
@@ -77,10 +77,10 @@ def relay(
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_command(cluster, server, verb, *options, *words, stdin=answers)
+    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
     if exit_code == Exit.USAGE:
         known = cluster.shell.call(
-            server.ssh, RUN_NODEAGENT, "help", verb, timeout_s=COMMAND_TIMEOUT_S
+            server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
         )
         if known.exit_code != 0:
             upgrade = cluster.directory.command("push", "--upgrade")

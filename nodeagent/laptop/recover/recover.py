@@ -69,7 +69,7 @@ class RecoverRequest:
     is_confirmed: bool = False  # --yes
 
 
-class _Late(HostError):
+class _WaitTimedOut(HostError):
     """A node has not reached the expected state in time."""
 
     def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
@@ -376,12 +376,12 @@ class Recovery:
             for machine in set(late) - reported:
                 self.cluster.say(Progress.of(machine.name, f"wait for {awaited}"))
             reported.update(late)
-        raise _Late(late[0], awaited, self.cluster.directory.command("diagnose"))
+        raise _WaitTimedOut(late[0], awaited, self.cluster.directory.command("diagnose"))
 
     def _wait_for_gossip(self) -> None:
         try:
             self._wait("its Engine to join the gossip", "survey", _workers_outside_gossip)
-        except _Late as error:
+        except _WaitTimedOut as error:
             restart = error.machine.login.command_line("systemctl restart docker")
             hint = f"this restarts its containers: {restart}; then run this again"
             raise HostError("wait for", error.target, error.cause, hint) from error

@@ -46,7 +46,7 @@ def write(
 ) -> None:
     """Write a backup of these parts and of the regular files below `user_files`.
 
-    Raises OSError, also if less than `spare_bytes` of the disk would be left free.
+    Raises OSError, including when less than `spare_bytes` of the disk would be left free.
     """
     header = f"nodeagent backup {FORMAT} {cluster} {_key_id(key)}\n".encode()
     with path.open("wb") as file:

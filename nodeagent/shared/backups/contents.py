@@ -118,7 +118,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         if "swarm.pb" in parts:
             store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
         if not manifest.lineage:
-            manifest = _completed(manifest, parts["consul.snap"], store)
+            manifest = _complete_old_manifest(manifest, parts["consul.snap"], store)
         return Backup(
             manifest,
             spec=parts["node.yaml"].decode("utf-8", "surrogateescape"),
@@ -132,7 +132,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         raise RefusedError(f"{path} is an incomplete backup: use another one") from error
 
 
-def _completed(
+def _complete_old_manifest(
     manifest: BackupManifest, snapshot: bytes, store: SwarmStore | None
 ) -> BackupManifest:
     """Complete an earlier release's manifest with the values from Consul's snapshot."""

@@ -210,11 +210,11 @@ class Storage:
         if not is_complete:
             return StoredBackups(backups, (), problems)
         with ThreadPoolExecutor(MAX_PARALLEL) as pool:
-            opened = list(pool.map(self._opened, backups))
+            opened = list(pool.map(self._with_manifest_values, backups))
         problems += [each for each in opened if isinstance(each, str)]
         return StoredBackups([each for each in opened if not isinstance(each, str)], (), problems)
 
-    def _opened(self, backup: ClusterBackup) -> ClusterBackup | str:
+    def _with_manifest_values(self, backup: ClusterBackup) -> ClusterBackup | str:
         """Return a backup with the information that tags would give, or why it cannot be read."""
         if backup.lineage:
             return backup

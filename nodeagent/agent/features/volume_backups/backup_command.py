@@ -42,7 +42,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
     if spec.is_server:
         with contextlib.suppress(HostError):
             records = ClusterRecords.read(spec, host)
-            volumes = list(_of_cluster(records))
+            volumes = list(_list_all_volumes(records))
             reports = {name: live.report for name, live in records.nodes.items()}
             if damage := records.maintenance.damage:
                 failures["the storage"] = (
@@ -52,7 +52,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
             services, nodes = host.engine.swarm_services(), host.engine.swarm_nodes()
             notes += holds.describe(services, nodes, records.restores, holds.directory_name(spec))
             locations = read_locations(spec, host, records.entries)
-            volumes = list(_by_record(volumes, locations))
+            volumes = list(_mark_strays(volumes, locations))
             for problem in find_problems(locations, holds.directory_name(spec)):
                 notes += [problem.message, *(f"  {fix}" for fix in problem.fix)]
     for name, each in reports.items():
@@ -71,7 +71,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
     )
 
 
-def _of_cluster(records: ClusterRecords) -> Iterator[ListedVolume]:
+def _list_all_volumes(records: ClusterRecords) -> Iterator[ListedVolume]:
     for repository in records.repositories:
         if records.is_live(repository.name):
             yield from (_listed(repository, each, is_lost=False) for each in repository.volumes)
@@ -79,7 +79,7 @@ def _of_cluster(records: ClusterRecords) -> Iterator[ListedVolume]:
         yield _listed(repository, volume, is_lost=True)
 
 
-def _by_record(volumes: Iterable[ListedVolume], locations: Locations) -> Iterator[ListedVolume]:
+def _mark_strays(volumes: Iterable[ListedVolume], locations: Locations) -> Iterator[ListedVolume]:
     """Mark stray copies, and omit the copies that a move or a restore has replaced."""
     for volume in volumes:
         strays = [node for node in locations.strays_of(volume.name) if node.name == volume.node]

@@ -97,9 +97,9 @@ class GroupBackup:
     def at_rest(self) -> Stored:
         """Back up volumes that no container uses; raises HostError if they change anyway."""
         since = watch_writers(self.host, self.sources)
-        before = _changes_while_copying(self.sources, since)
+        before = _changed_files(self.sources, since)
         stored = self.store(self.sources, CONSISTENT)
-        if stored.is_whole and _changes_while_copying(self.sources, since) == before:
+        if stored.is_whole and _changed_files(self.sources, since) == before:
             return stored
         with contextlib.suppress(HostError):  # they are tagged as consistent
             self.restic.forget([each.snapshot_id for each in stored.results.values()])
@@ -129,13 +129,13 @@ class GroupBackup:
 
     def _is_busy(self) -> bool:
         since = self.host.clock.now() - QUIET_S
-        return bool(self.writer_ids and _changes_while_copying(self.sources, since))
+        return bool(self.writer_ids and _changed_files(self.sources, since))
 
     def _in_place(self) -> Stored:
         """Back up the volumes without a copy. That is consistent if nothing changed meanwhile."""
         since = watch_writers(self.host, self.sources)
         stored = self.store(self.sources, "inconsistent")
-        if not stored.is_whole or _changes_while_copying(self.sources, since):
+        if not stored.is_whole or _changed_files(self.sources, since):
             return stored
         self.restic.add_tag(CONSISTENT, [each.snapshot_id for each in stored.results.values()])
         return replace(stored, consistency=CONSISTENT)
@@ -203,7 +203,7 @@ class Copier:
             directories.copy(source, targets[name], (), COPY_TIMEOUT_S)
         copy_s = clock.monotonic() - began
         changed_size = sum(
-            file.size for files in _changes_while_copying(sources, since).values() for file in files
+            file.size for files in _changed_files(sources, since).values() for file in files
         )
         expected_s = copy_s * min(changed_size / max(size, 1), 1) + SCANS_IN_PAUSE * scan_s
         if expected_s > self.max_pause_s:
@@ -229,11 +229,11 @@ class Copier:
             began = clock.monotonic()
             try:
                 self._pause(writer_ids)
-                before = _changes_while_copying(sources, since)
+                before = _changed_files(sources, since)
                 for name, files in before.items():
                     left_s = max(began + self.max_pause_s - clock.monotonic(), 0)
                     directories.copy(sources[name], targets[name], files, left_s)
-                after = _changes_while_copying(sources, since)
+                after = _changed_files(sources, since)
             finally:
                 self.engine.unpause(writer_ids)
             paused_s = clock.monotonic() - began
@@ -290,7 +290,7 @@ def watch_writers(host: Host, sources: Mapping[str, Path]) -> float:
     return since
 
 
-def _changes_while_copying(
+def _changed_files(
     sources: Mapping[str, Path], since: float
 ) -> dict[str, frozenset[directories.ChangedFile]]:
     """Return the files that have changed since a time, for each volume that has any."""

@@ -61,7 +61,9 @@ class NodeRestore:
             if name not in self.result.downloads:
                 is_created = name not in existing and not local_volumes.is_bind(name)
                 self._record_download(name, Download(str(place), 0, "", is_created=is_created))
-        if granted.keeps_existing and all(_is_of(backup, places[v.name]) for v, backup in wanted):
+        if granted.keeps_existing and all(
+            _is_snapshot_of(backup, places[v.name]) for v, backup in wanted
+        ):
             lines = [f"{name} is still there, and is newer than its backup" for name in places]
             self._record(state="done", message="\n".join(lines), downloads={})
             return
@@ -204,7 +206,7 @@ class NodeRestore:
         self.save(self.result)
 
 
-def _is_of(backup: VolumeBackup, place: Path) -> bool:
+def _is_snapshot_of(backup: VolumeBackup, place: Path) -> bool:
     """Whether a directory is the one that was backed up, and has not been emptied since."""
     if not directories.is_plain(place) or directories.is_empty(place):
         return False

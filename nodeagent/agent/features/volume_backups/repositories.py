@@ -173,7 +173,7 @@ def maintain(
     try:
         prepare(host, restic)
     except HostError as error:
-        return replace(last, at=now - DAY_S + RETRY_S, error=_describe(error))
+        return replace(last, at=now - DAY_S + RETRY_S, error=describe_error(error))
     done = replace(last, at=now, error=forget(restic, find_expired))
     try:
         restic.check(last.parts_read % PARTS + 1, PARTS)
@@ -183,7 +183,7 @@ def maintain(
             return replace(done, error=shorten(note, MAX_ERROR_CHARACTERS))
         if isinstance(error, CommandFailed) and "errors" in error.cause:
             return replace(done, damage=shorten(error.cause, MAX_ERROR_CHARACTERS))
-        return replace(done, error=_describe(error))
+        return replace(done, error=describe_error(error))
     return replace(done, parts_read=last.parts_read + 1, damage="")
 
 
@@ -193,11 +193,11 @@ def forget(restic: Restic, find_expired: Callable[[], Sequence[str]]) -> str:
         if snapshot_ids := find_expired():
             restic.forget(snapshot_ids)
     except HostError as error:
-        return f"old backups are not removed: {_describe(error)}"
+        return f"old backups are not removed: {describe_error(error)}"
     return ""
 
 
-def _describe(error: HostError) -> str:
+def describe_error(error: HostError) -> str:
     return shorten(str(error), MAX_ERROR_CHARACTERS)
 
 

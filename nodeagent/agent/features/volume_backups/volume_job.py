@@ -102,9 +102,11 @@ class VolumeJob:
         try:
             has_stored_all = self._back_up_all(grant)
         except HostError as error:
-            log.warning("%s", _describe(error))
+            log.warning("%s", repositories.describe_error(error))
             problem = repositories.problem_in(error)
-            self._update(is_running=False, error=_describe(error), problem=problem)
+            self._update(
+                is_running=False, error=repositories.describe_error(error), problem=problem
+            )
             return
         attempts = 0 if has_stored_all else self.report.attempts
         self._update(is_running=False, attempts=attempts, error="", problem="")
@@ -139,7 +141,7 @@ class VolumeJob:
                 restic.try_writing()  # which raises if the repository is the cause
                 has_stored_all = False
                 for name in group.names:
-                    self._update_volume(name, remark=_describe(error))
+                    self._update_volume(name, remark=repositories.describe_error(error))
         return has_stored_all
 
     def _back_up_group(
@@ -222,7 +224,9 @@ class VolumeJob:
         try:
             restic = self._restic(grant.repository, grant.password, grant)
         except HostError as error:
-            self._update(maintenance=replace(last, at=now, error=_describe(error)))
+            self._update(
+                maintenance=replace(last, at=now, error=repositories.describe_error(error))
+            )
             return
         last = last.continued_for(restic.address, now)
         if is_maintenance_due(last, now):
@@ -260,7 +264,11 @@ class VolumeJob:
             is_damaged = isinstance(error, DamagedBackup)
             with contextlib.suppress(HostError):
                 restore.discard()
-            save(RestoreResult("failed", 0.0, _describe(error), settings, is_damaged))
+            save(
+                RestoreResult(
+                    "failed", 0.0, repositories.describe_error(error), settings, is_damaged
+                )
+            )
 
     def _exchange(self, restore: NodeRestore) -> None:
         created = restore.exchange()
@@ -315,7 +323,7 @@ class VolumeJob:
             else:
                 save.save()
         except HostError as error:
-            record(replace(save.result, state="failed", message=_describe(error)))
+            record(replace(save.result, state="failed", message=repositories.describe_error(error)))
 
     def _containers(self) -> list[ListedContainer]:
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:  # a request would start it
@@ -355,7 +363,3 @@ def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:
     if volume.is_device and not directories.is_mount_point(volume.path):
         raise HostError("back up", name, "its device is mounted only while a container uses it")
     return directories.resolve(volume.path)
-
-
-def _describe(error: HostError) -> str:
-    return shorten(str(error), repositories.MAX_ERROR_CHARACTERS)

@@ -32,7 +32,7 @@ def check_admitted(restore: VolumeRestore, swarm: SwarmLookup) -> None:
         raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
 
 
-def _naming_a_node(service: SwarmService) -> list[str]:
+def _single_node_constraints(service: SwarmService) -> list[str]:
     constraints = parse_constraints(service.template)
     return [each.text for each in constraints if each.key in _KEYS_OF_ONE_NODE and each.wants_equal]
 
@@ -46,7 +46,7 @@ def _pin_of(service: SwarmService, restore: VolumeRestore) -> str:
 
 def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
     """Return a service's spec with its volume's constraint in place of any that names a node."""
-    pin, replaced = _pin_of(service, restore), _naming_a_node(service)
+    pin, replaced = _pin_of(service, restore), _single_node_constraints(service)
     constraints = [each for each in service.template.constraints if each not in replaced]
     if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
         return service.spec
@@ -71,6 +71,6 @@ def stack_file_lines(restore: VolumeRestore, swarm: SwarmLookup) -> Iterator[str
     """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
     for service in backup_volumes.users(swarm.by_name, restore.names):
         if _pinned(service, restore) != service.spec:
-            replaced, pin = _naming_a_node(service), _pin_of(service, restore)
+            replaced, pin = _single_node_constraints(service), _pin_of(service, restore)
             advice = holds.stack_file_advice(service.name, replaced, pin)
             yield f"{advice[0].upper()}{advice[1:]}"

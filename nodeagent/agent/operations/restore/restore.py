@@ -116,7 +116,7 @@ class RestoreOperation:
         records, swarm, subject = planner.records, planner.swarm, planner.subject
         wanted = planner.wanted() if self.spec.backups.volumes.repository else []
         if not wanted and not missing and not self.request.keep:
-            raise RefusedError(self._why_nothing())
+            raise RefusedError(self._why_nothing_to_restore())
         choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
         restores = [each.restore for each in choices]
         superseded = planner.superseded(restores)
@@ -176,18 +176,18 @@ class RestoreOperation:
             return self._find_renamed(swarm)
         if request.kind != "stack" and request.name in swarm.by_name:
             return RestoreSubject([swarm.by_name[request.name]])
-        present = self._members(swarm.services, request.name)
+        present = self._services_named(swarm.services, request.name)
         # A new stack is in no backup, and it is not worth downloading all backups to find that out.
         is_local = bool(present) and not request.selection.at
         for backup in self._local_backups() if is_local else self._backups():
-            if saved := self._members(list(backup.services.values()), request.name):
+            if saved := self._services_named(list(backup.services.values()), request.name):
                 missing = [each for each in saved if each.name not in swarm.by_name]
                 return RestoreSubject([*present, *missing], backup)
         if not present:
             raise RefusedError(self._why_not_found())
         return RestoreSubject(present)
 
-    def _members(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
+    def _services_named(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
         """Return the service with this name, or else the services of the stack with this name."""
         kind = self.request.kind
         named = [each for each in services if each.name == name and kind != "stack"]
@@ -196,7 +196,7 @@ class RestoreOperation:
     def _find_volume(self, swarm: SwarmLookup) -> RestoreSubject:
         request = self.request
         if not self.spec.backups.volumes.repository:
-            raise RefusedError(self._why_nothing())
+            raise RefusedError(self._why_nothing_to_restore())
         name = (request.new_name or request.name).rstrip("/")
         users = backup_volumes.users(swarm.by_name, [name])
         if request.new_name:
@@ -212,7 +212,7 @@ class RestoreOperation:
     def _find_renamed(self, swarm: SwarmLookup) -> RestoreSubject:
         """Resolve --as: match a service's volumes by mount target, and a stack's by name."""
         old, new = self.request.name, self.request.new_name
-        users = self._members(swarm.services, new)
+        users = self._services_named(swarm.services, new)
         if self.request.kind != "stack" and new in swarm.by_name:
             saved = (each.services[old] for each in self._backups() if old in each.services)
             former = swarm.by_name.get(old) or next(saved, None)
@@ -246,7 +246,7 @@ class RestoreOperation:
             f"run: {holds.command(request.directory)}"
         )
 
-    def _why_nothing(self) -> str:
+    def _why_nothing_to_restore(self) -> str:
         name = self.request.name
         if self.request.kind == "volume" or not self.spec.backups.volumes.repository:
             lack = "the spec has no backups.volumes.repository to restore volumes from"
@@ -298,17 +298,17 @@ class RestoreOperation:
         stored = self._cluster_backups.cluster if self.spec.backups.volumes.repository else ()
         names = backup_names.backup_names({each.name for each in stored} - set(local))
         names = backup_names.backup_names({*names, *local}) if selection.at else names
-        yield from self._opened([name for name in names[::-1] if _time_of(name) <= end])
+        yield from self._decrypted([name for name in names[::-1] if _time_of(name) <= end])
         if selection.is_exact:
-            yield from self._opened([name for name in names if _time_of(name) > end])
+            yield from self._decrypted([name for name in names if _time_of(name) > end])
 
     def _local_backups(self) -> Iterator[contents.Backup]:
         """Yield the backups on this node, newest first, except those dated in the future."""
         end = self.host.clock.now() + CLOCK_TOLERANCE_S
         local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
-        return self._opened([name for name in local[::-1] if _time_of(name) <= end])
+        return self._decrypted([name for name in local[::-1] if _time_of(name) <= end])
 
-    def _opened(self, names: Sequence[str]) -> Iterator[contents.Backup]:
+    def _decrypted(self, names: Sequence[str]) -> Iterator[contents.Backup]:
         """Decrypt and yield these backups, except those of another cluster, such as a rehearsal."""
         key = contents.encryption_key(load_node_secrets(self.spec, self.host), self.host.pki)
         for name in names:

@@ -90,8 +90,13 @@ class VolumePlanner:
         A volume is restored together with the other volumes of every service that writes to it.
         """
         subjects = {service.name for service in self.subject.services}
-        places = [place for service in self.services.values() for place in self._places(service)]
-        bound = [replace(each, volumes=self._bound(each, subjects)) for each in places]
+        places = [
+            place for service in self.services.values() for place in self._restores_by_node(service)
+        ]
+        bound = [
+            replace(each, volumes=self._volumes_restored_together(each, subjects))
+            for each in places
+        ]
         found = [each for each in backup_volumes.merged(bound) if subjects & set(each.services)]
         if named := self.subject.volumes:
             found = self._with_named_volumes(found, named)
@@ -107,7 +112,9 @@ class VolumePlanner:
             restores += [replace(restore, volumes=volumes, services=services)] if volumes else []
         return restores
 
-    def _bound(self, place: VolumeRestore, subjects: set[str]) -> tuple[WantedVolume, ...]:
+    def _volumes_restored_together(
+        self, place: VolumeRestore, subjects: set[str]
+    ) -> tuple[WantedVolume, ...]:
         """Return the volumes that must be restored together; all of them if the task moves."""
         if place.services[0] in subjects and not self.subject.volumes:
             return place.volumes
@@ -123,7 +130,7 @@ class VolumePlanner:
         """Return the restores of these volumes, including volumes that no service writes to."""
         found = [each for each in found if set(each.names) & set(names)]
         if self.request.kind == "volume" and len(found) > 1:
-            found = self._only_one(found)
+            found = self._select_intended(found)
         others = set(names) - {name for restore in found for name in restore.names}
         volumes = tuple(WantedVolume(name, {"Source": name}) for name in sorted(others))
         if volumes and self.request.kind == "volume":
@@ -145,7 +152,7 @@ class VolumePlanner:
         node = location.node
         return {self.records.repository_of(node): node if node in self.records.nodes else ""}
 
-    def _only_one(self, found: Sequence[VolumeRestore]) -> list[VolumeRestore]:
+    def _select_intended(self, found: Sequence[VolumeRestore]) -> list[VolumeRestore]:
         """Return the intended restore if several nodes have a volume of that name, or refuse."""
         nodes = {self.request.node, *map(_node_of, self._whole_sources)}
         meant = [each for each in found if _node_of(each.repository) in nodes - {""}]
@@ -173,7 +180,7 @@ class VolumePlanner:
     def _whole_sources(self) -> list[str]:
         return [each.lower() for each in self.request.selection.sources if ":" not in each]
 
-    def _places(self, service: SwarmService) -> Iterator[VolumeRestore]:
+    def _restores_by_node(self, service: SwarmService) -> Iterator[VolumeRestore]:
         """Yield a restore of the service's volumes for each node that last had them."""
         awaited = [
             each
@@ -255,7 +262,7 @@ class VolumePlanner:
                 "one service at a time"
             )
         return [
-            replace(each, restore=self._completed(restore, placed))
+            replace(each, restore=self._with_hold_details(restore, placed))
             for each, restore in zip(choices, placed, strict=True)
         ]
 
@@ -309,7 +316,9 @@ class VolumePlanner:
             return f"the last attempt has failed {own[-1].error}"
         return ""
 
-    def _completed(self, restore: VolumeRestore, batch: Sequence[VolumeRestore]) -> VolumeRestore:
+    def _with_hold_details(
+        self, restore: VolumeRestore, batch: Sequence[VolumeRestore]
+    ) -> VolumeRestore:
         """Add the fields that the servers need to hold the restore's services, and no others."""
         request, superseded = self.request, self._superseded(restore)
         services = [self.services[name] for name in restore.services]

@@ -125,10 +125,10 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
         # An early failure may be caused by outdated credentials from the backup.
         failing = [each.id for each in running if each.error or each.node not in records.nodes]
         failing_since = {id_: failing_since.get(id_, waited_s) for id_ in failing}
-        has_hope = any(
+        may_succeed = any(
             waited_s - failing_since.get(each.id, waited_s) <= RETRY_TIMEOUT_S for each in running
         )
-        if not has_hope and not replacements.can_assign(restored, members):
+        if not may_succeed and not replacements.can_assign(restored, members):
             break
     swarm = SwarmLookup.read(host)
     restores = [each for each in records.restores if each.at >= records.restored_at]
