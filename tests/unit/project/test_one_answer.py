@@ -58,6 +58,7 @@ ALLOWED = {
     "install": _NO_DAEMON,
     "images": "the machine is in no cluster",
     "recover": "the quorum is lost already",
+    "recovery_changes": "only `recover` and `recovery_tasks` apply them",
     "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",
     "maintenance": "it has the lock, and asks before and after the drain",
     "teardown": "`leave` asks on the node, or the whole cluster is removed",
