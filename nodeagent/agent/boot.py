@@ -26,7 +26,6 @@ from nodeagent.agent.converge.changes import KEEP_MODE, MoveFile, WriteFile
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import identity, mounts, node_spec, swarm_mode
-from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -121,7 +120,7 @@ def diff(spec: NodeSpec, state: BootState) -> Plan:
     machine = state.machine
     try:
         is_copied = machine.copied_from(spec) is not None
-        recorded = IdentityRecord.parse(machine.recorded or "")
+        recorded = identity.IdentityRecord.parse(machine.recorded or "")
     except (ValueError, TypeError, KeyError):
         # There is no record yet, or it cannot be read: the agent's step `identity` reports which.
         return done("no record says which machine this state belongs to")

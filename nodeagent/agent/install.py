@@ -39,7 +39,6 @@ from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, Us
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets, document, spec
-from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 from nodeagent.spec.spec import Spec
 
 log = logging.getLogger(__name__)
@@ -288,13 +287,15 @@ def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
     return cluster_secrets.dump(new)
 
 
-def _is_newer(installed: Secrets, new: Secrets) -> bool:
+def _is_newer(installed: cluster_secrets.Secrets, new: cluster_secrets.Secrets) -> bool:
     """Whether the keys were rotated after `new` was written.
 
     Serials of two clusters cannot be compared. Only servers' secrets show which cluster they belong
     to.
     """
-    if isinstance(installed, ServerSecrets) and isinstance(new, ServerSecrets):
+    if isinstance(installed, cluster_secrets.ServerSecrets) and isinstance(
+        new, cluster_secrets.ServerSecrets
+    ):
         is_same_cluster = installed.cluster_key == new.cluster_key
         return is_same_cluster and installed.serial > new.serial
     return installed.serial > new.serial
@@ -314,8 +315,8 @@ def plan(
     for either, what is installed stays.
     """
     reload = PendingReload.observe(host, PENDING_MARKER)
-    changes = [*_program_files(host, program), *_data_files(host)]
-    changes += _consul_files(host, desired_spec)
+    changes = [*_program_file_changes(host, program), *_data_file_changes(host)]
+    changes += _consul_file_changes(host, desired_spec)
     # At a baked image's first boot only the spec and the secrets are new, and systemd reads
     # neither.
     has_unread_units = bool(changes) or reload.is_pending
@@ -347,7 +348,7 @@ def plan(
     return (*reload.after(*changes), *reload.finish(*reloads))
 
 
-def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
+def _consul_file_changes(host: Host, desired_spec: str | None) -> Iterator[Change]:
     """Record a new node's port offset, and write Consul's drop-ins together with its new unit.
 
     systemd has to read them in the same reload: once the new unit has denied a running Consul
@@ -379,7 +380,7 @@ def repair_changes(host: Host, program: ProgramLocation | None = None) -> tuple[
     is_installed = program.source == program.target and program.target.is_relative_to(LIBRARY)
     if not is_installed:
         return ()
-    changes = [*_program_files(host, program), *_data_files(host)]
+    changes = [*_program_file_changes(host, program), *_data_file_changes(host)]
     for name, link in BOOT_UNIT_LINKS.items():
         if not host.files.exists(link):
             changes.append(EnableUnit(name))
@@ -391,7 +392,7 @@ def _is_agent_active(host: Host) -> bool:
     return agent.is_active
 
 
-def _data_files(host: Host) -> Iterator[Change]:
+def _data_file_changes(host: Host) -> Iterator[Change]:
     """Yield the changes that write the units, the shell completions and the manual page.
 
     A shell's completions are written only if the directory for them exists, as it does where the
@@ -456,7 +457,7 @@ def running_program() -> ProgramLocation:
     return ProgramLocation(python, source, target, is_self_contained=True, file=file)
 
 
-def _program_files(host: Host, program: ProgramLocation) -> Iterator[Change]:
+def _program_file_changes(host: Host, program: ProgramLocation) -> Iterator[Change]:
     """Yield the changes that install the program, its launcher, and the link in the PATH.
 
     The previous release is kept along with the new one, because its processes may still be running.

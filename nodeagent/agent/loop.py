@@ -22,7 +22,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodeagent.agent import wakeups
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Apply, Cycle, QuietRetries, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
@@ -31,7 +30,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import access, node_spec
 from nodeagent.agent.steps.identity import former_name, recorded_role
 from nodeagent.agent.timeline import Timeline
-from nodeagent.agent.wakeups import RateLimit, Wakeups
+from nodeagent.agent.wakeups import RateLimit, Wakeups, has_lost_leader
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -58,7 +57,7 @@ MAX_RETRY_S = 5.0
 IDLE_FACTOR = 3
 
 STUCK_S = 120.0  # `diagnose` runs after this long without progress, then at this interval
-TIMEOUT_S = 30  # below the watchdog's 60 s
+DIAGNOSE_TIMEOUT_S = 30  # below the watchdog's 60 s
 
 
 #: Called after each round, with the last valid spec. A HostError is logged and otherwise ignored.
@@ -91,7 +90,7 @@ class CachedCycle:
 
     def _is_full_round_due(self, now: float) -> bool:
         cycle = self.cycle
-        if _is_at_rest(cycle):
+        if _is_idle(cycle):
             return now >= self.full_round_due or not (self.woken_steps or cycle.is_pending)
         may_affect_others = any(result.changes and not result.poll_s for result in cycle.results)
         return may_affect_others or now >= self.full_round_ended + MAX_RETRY_S
@@ -214,7 +213,7 @@ class Loop:
         until_full_round_s = self._cached.full_round_due - now
         if cycle.paused or not cycle.is_pending:
             return until_full_round_s
-        if _is_at_rest(cycle):
+        if _is_idle(cycle):
             return min(_poll_interval_s(cycle), until_full_round_s)
         return max(_retry_interval_s(unchanged_s, self._round_s) * jitter, _poll_interval_s(cycle))
 
@@ -353,7 +352,7 @@ class Loop:
                 was_woken = True
                 now = clock.monotonic()
                 end = min(end, now + self._rate_limit.delay_s(now))
-            elif left_s > max_wait_s and wakeups.has_lost_leader(self.host, cycle):
+            elif left_s > max_wait_s and has_lost_leader(self.host, cycle):
                 self._cached = CachedCycle()
                 break
             if is_paused and not self.host.files.exists(paths.PAUSED):
@@ -388,7 +387,7 @@ def _is_cacheable(result: StepResult) -> bool:
     return result.state == "done" and not result.is_pending
 
 
-def _is_at_rest(cycle: Cycle) -> bool:
+def _is_idle(cycle: Cycle) -> bool:
     """Whether the node is ready, and is at most waiting for another node's answer."""
     return cycle.is_ready and all(result.poll_s for result in cycle.results if result.is_pending)
 
@@ -414,7 +413,7 @@ def find_cause_when_stuck() -> str:
 
     The verdict is one line. Returns "" if nothing is broken, if the fault is the agent's own (its
     status shows that already) or a service's (which keeps no node from becoming ready), or if there
-    is no answer within TIMEOUT_S.
+    is no answer within DIAGNOSE_TIMEOUT_S.
 
     The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
     read-only disk and no firewall. So systemd-run starts the command outside the sandbox.
@@ -425,10 +424,10 @@ def find_cause_when_stuck() -> str:
         "-c",
         script,
         options=("--wait", "--pipe"),
-        properties=(f"RuntimeMaxSec={TIMEOUT_S}",),
+        properties=(f"RuntimeMaxSec={DIAGNOSE_TIMEOUT_S}",),
     )
     try:
-        output = subprocesses.run(*command, timeout_s=TIMEOUT_S)
+        output = subprocesses.run(*command, timeout_s=DIAGNOSE_TIMEOUT_S)
         verdict = json_text.parse(output)["verdict"]
         is_about_node = not verdict["check"].startswith(("ag.", "use.tasks"))
         if verdict["outcome"] == "fail" and is_about_node:

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from nodeagent.agent import loop as agent_loop
 from nodeagent.agent import step_states, timeline, wakeups
 from nodeagent.agent.artifact_server import ArtifactServer, make_file_server
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
@@ -29,7 +28,7 @@ from nodeagent.agent.features.services.external_dns import DnsForwarder, Externa
 from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.agent.features.services.registration import Registrar
 from nodeagent.agent.features.volume_backups.schedule import VolumesTimer
-from nodeagent.agent.loop import Loop
+from nodeagent.agent.loop import Loop, find_cause_when_stuck
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
@@ -45,6 +44,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 # The longest delay before the background threads start. It leaves the CPU to a booting node.
 HEAD_START_S = 5.0
 
+# Baseline snapshots: see `BaselineTimer`.
 READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
 MIN_INTERVAL_S = 300.0
 MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of CPU time
@@ -89,7 +89,7 @@ class BaselineTimer:
 
 def run(loop: Loop, node_spec: Spec) -> None:
     """Run the agent until the process ends; raises HostError if another agent is running."""
-    loop.diagnose = agent_loop.find_cause_when_stuck
+    loop.diagnose = find_cause_when_stuck
     host = loop.host
     with host.files.try_lock(paths.AGENT_LOCK) as is_ours:
         if not is_ours:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from nodeagent.agent.converge import cycle
 from nodeagent.agent.converge.changes import EnableUnit
-from nodeagent.agent.converge.cycle import Preview, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import node_spec
@@ -46,7 +45,7 @@ def observe_step_states(report: StepCallback) -> None:
     """
     from nodeagent.agent import install
 
-    def progress(result: StepResult) -> None:
+    def progress(result: cycle.StepResult) -> None:
         report(result.as_json())
 
     host = without_sd_notify(local_host.local_host())
@@ -55,9 +54,9 @@ def observe_step_states(report: StepCallback) -> None:
         change for change in install.repair_changes(host) if change != EnableUnit(paths.AGENT_UNIT)
     ]
     if changes:
-        progress(StepResult("install", "due", str(changes[0]), "nodeagent install"))
+        progress(cycle.StepResult("install", "due", str(changes[0]), "nodeagent install"))
     spec = node_spec.load(host, may_ask_provider=False)
-    run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
+    cycle.run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
 
 
 def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
@@ -68,7 +67,7 @@ def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
         report(plan_row(preview))
 
 
-def plan_row(preview: Preview) -> JsonObject:
+def plan_row(preview: cycle.Preview) -> JsonObject:
     """Return what a cycle would do in one step, for `nodeagent plan`."""
     plan = preview.plan or Plan()
     return {

@@ -22,7 +22,6 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import Seconds
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files, Host
 
@@ -40,8 +39,10 @@ class Phase:
 
     state: str  # of a StepResult; done: there was nothing to do
     message: Annotated[str, json_records.Key("sentence")]
-    began_s: Seconds
-    ended_s: Seconds | None = None  # None: it had not ended when the timeline was written
+    began_s: json_records.Seconds
+    ended_s: json_records.Seconds | None = (
+        None  # None: it had not ended when the timeline was written
+    )
 
 
 @dataclass
@@ -54,10 +55,12 @@ class Boot:
 
     node: str
     boot_id: str
-    began: Seconds  # in s since 1970, by the clock as it was when the timeline was written
-    agent_s: Seconds  # when nodeagent first ran
-    last_s: Seconds  # when the timeline was written
-    ready_s: Seconds | None = None
+    began: (
+        json_records.Seconds
+    )  # in s since 1970, by the clock as it was when the timeline was written
+    agent_s: json_records.Seconds  # when nodeagent first ran
+    last_s: json_records.Seconds  # when the timeline was written
+    ready_s: json_records.Seconds | None = None
     steps: dict[str, list[Phase]] = field(default_factory=dict)
 
     @property

@@ -37,6 +37,7 @@ STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
 STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
 
+# See `RateLimit`.
 BURST_S = 20.0
 IDLE_FACTOR = 3
 

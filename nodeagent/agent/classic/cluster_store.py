@@ -20,8 +20,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json as spec_daemon_json
-from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json
 
 log = logging.getLogger(__name__)
 
@@ -37,14 +36,14 @@ def prepare(host: Host) -> None:
     Raises HostError when dockerd or its options cannot be read. Never takes the agent's lock,
     because the agent may be waiting for the Engine to start.
     """
-    daemon_json = host.files.read(paths.DAEMON_JSON)
+    file_text = host.files.read(paths.DAEMON_JSON)
     record_text = host.files.read(paths.ENGINE_RECORD)
     try:
-        present = spec_daemon_json.parse(daemon_json)
-        record = EngineOptionsRecord.parse(record_text)
+        present = daemon_json.parse(file_text)
+        record = daemon_json.EngineOptionsRecord.parse(record_text)
     except ValueError as error:
         raise HostError("read", paths.DAEMON_JSON, error) from error
-    if present.get("cluster-store") != spec_daemon_json.CLUSTER_STORE_URL:
+    if present.get("cluster-store") != daemon_json.CLUSTER_STORE_URL:
         return
     reason = swarm_mode.why_not_classic(host)
     if reason:
@@ -54,11 +53,11 @@ def prepare(host: Host) -> None:
 
 
 def _remove_store_options(
-    host: Host, present: Options, record: EngineOptionsRecord, reason: str
+    host: Host, present: daemon_json.Options, record: daemon_json.EngineOptionsRecord, reason: str
 ) -> None:
     """Remove the store options that nodeagent wrote to daemon.json, unless the node is paused."""
     ours: list[str] = []
-    for key in spec_daemon_json.CLUSTER_STORE_OPTIONS:
+    for key in daemon_json.CLUSTER_STORE_OPTIONS:
         value = present.get(key)
         if record.is_ours(key, value):
             ours.append(key)
@@ -69,7 +68,7 @@ def _remove_store_options(
     names = ", ".join(sorted(ours))
     log.warning("taken out of %s: %s (%s)", paths.DAEMON_JSON, names, reason)
     rest = {key: value for key, value in present.items() if key not in ours}
-    text = spec_daemon_json.dump(rest)
+    text = daemon_json.dump(rest)
     host.files.write(paths.DAEMON_JSON, text, KEEP_MODE)
 
 

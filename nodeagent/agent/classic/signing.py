@@ -19,12 +19,10 @@ from dataclasses import field, replace
 from pathlib import Path
 
 from nodeagent.agent.classic import port
-from nodeagent.agent.classic.port import PortIdentity, SignedCertificate
 from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret, compare_and_set
 from nodeagent.agent.converge.cluster_changes import DeleteToken, PutPolicy, PutToken, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import access, acls, swarm_mode
-from nodeagent.agent.steps.acls import Tokens
 from nodeagent.agent.steps.secrets import (
     LoadedSecrets,
     SendWorkerRequest,
@@ -63,7 +61,9 @@ class WorkerSigningState:
     key: str = field(repr=False)  # the private key of that request
     signed: str | None = field(repr=False)  # the text of ENGINE_SIGNED
     request_in_consul: EngineRequest | None  # None if it is missing, or differs from `request`
-    answer: SignedCertificate | None  # the certificate in the request in Consul, if it is usable
+    answer: (
+        port.SignedCertificate | None
+    )  # the certificate in the request in Consul, if it is usable
 
 
 @frozen_dataclass
@@ -90,7 +90,7 @@ class ServerSigningState:
     """The state that a server needs in order to answer workers' requests."""
 
     requests: tuple[ReceivedEngineRequest, ...]
-    tokens: Tokens  # all of Consul's
+    tokens: acls.Tokens  # all of Consul's
     members: tuple[Member, ...]
     policies: Mapping[str, str]  # the digest by name
     authorities: tuple[EngineAuthority, ...] = field(repr=False)  # the first one signs
@@ -100,7 +100,7 @@ class ServerSigningState:
 class SigningState:
     """The state that both roles share, and the part for this node's role."""
 
-    identity: PortIdentity
+    identity: port.PortIdentity
     loaded: LoadedSecrets
     engine_secret: Secret  # from which the token of this node's Engine derives
     entries: Entries  # below the cluster's prefix
@@ -205,7 +205,7 @@ def observe(spec: NodeSpec, host: Host) -> SigningState | None:
 
 
 def _observe_as_worker(
-    spec: NodeSpec, host: Host, identity: PortIdentity, token: Secret, entries: Entries
+    spec: NodeSpec, host: Host, identity: port.PortIdentity, token: Secret, entries: Entries
 ) -> WorkerSigningState:
     """Read this worker's request from its disk and from Consul, with the answer if there is one."""
     request_and_key = host.files.read(paths.ENGINE_REQUEST) or ""
@@ -233,7 +233,7 @@ def _observe_as_server(
     spec: NodeSpec,
     host: Host,
     server_secrets: ServerSecrets,
-    tokens: Tokens,
+    tokens: acls.Tokens,
     entries: Entries,
 ) -> ServerSigningState:
     """Read the workers' requests; anything else that workers have written there is left out."""

@@ -37,6 +37,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
+from nodeagent.machine.docker.dockerd import NETWORK_DB
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import baked_settings
 from nodeagent.spec.keys import Cluster
@@ -210,7 +211,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             data_root / "swarm/*",
             data_root / "engine-id",
             paths.SYSTEM_CONTAINERS.parent / "engine-id",
-            data_root / engine_state.DB_FILE,
+            data_root / NETWORK_DB,
             paths.ENGINE_KEY,
             data_root / QUARANTINE_DIRECTORY_NAME,
             paths.ENGINE_KEY.parent / QUARANTINE_DIRECTORY_NAME,
@@ -302,8 +303,8 @@ def _may_stay(path: Path, host: Host) -> bool:
     if path == paths.MACHINE_ID:
         machine_id = host.files.read(path) or ""
         return not identity.is_machine_id(machine_id.strip())
-    if path.name == engine_state.DB_FILE.name:
-        depth = len(engine_state.DB_FILE.parts)
+    if path.name == NETWORK_DB.name:
+        depth = len(NETWORK_DB.parts)
         data_root = path.parents[depth - 1]
         networks = host.engine_program.networks(str(data_root))
         return not engine_state.BUILTIN_NETWORKS.issuperset(networks)

@@ -237,9 +237,7 @@ def _request_token(
         return change(
             SendWorkerRequest(
                 key,
-                TokenRequest(
-                    request_id(token), generation, sealed=""
-                ),  # SendWorkerRequest seals it
+                TokenRequest(request_id(token), generation, sealed=""),  # the change seals it
                 secret=token,
                 authority=worker_secrets.authorities[-1],
                 seen_index=entry.index,

@@ -39,8 +39,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.protocols import Host, Pki
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
-from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.cluster_secrets import ServerSecrets, derive_token, token_generation
 from nodeagent.spec.spec import NodeSpec, Spec
 
 NAME_PREFIX = "nodeagent"  # starts the names of our policies and the descriptions of our tokens
@@ -255,9 +254,9 @@ def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tu
         policy_by_kind = {"enrolment": f"{NAME_PREFIX}-{spec.cluster}-enrolment"}
         if seed != seeds[0] and server_secrets.phase == "spread":
             policy_by_kind["server"] = MANAGEMENT_POLICY
-        generation = cluster_secrets.token_generation(pki, seed)
+        generation = token_generation(pki, seed)
         for kind, policy in policy_by_kind.items():
-            secret = cluster_secrets.derive_token(pki, seed, f"{kind} token")
+            secret = derive_token(pki, seed, f"{kind} token")
             tokens.append(_build_token(spec, f"{NAME_PREFIX} {generation} {kind}", policy, secret))
     return tuple(tokens)
 
@@ -272,7 +271,7 @@ def stale_tokens(
 ) -> Iterator[Token]:
     """Yield the shared and workers' tokens of generations that are no longer accepted."""
     seeds = server_secrets.seeds("tokens")
-    generations = {cluster_secrets.token_generation(pki, seed) for seed in seeds}
+    generations = {token_generation(pki, seed) for seed in seeds}
     # The token that Consul created itself is outdated if our current server token exists, too.
     was_replaced = False
     if len(generations) == 1:

@@ -25,7 +25,6 @@ from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.drain_records import supports_drains
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Traits
-from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -40,7 +39,7 @@ class MembersState:
     voters: tuple[str, ...] = ()  # Consul's servers with a vote, dead ones included
     has_vote: bool = True  # this server itself, and not an earlier machine of its name
     passing: frozenset[str] = frozenset()  # nodes whose own check passes
-    registered: Registrations = field(default_factory=dict)  # each node's own service
+    registered: swarm_nodes.Registrations = field(default_factory=dict)  # each node's own service
     entries: Entries = field(default_factory=dict)  # the cluster's keys in Consul's KV
     swarm: tuple[SwarmNode, ...] = ()  # none in a classic Swarm
     token_holders: frozenset[str] | None = None  # workers with a token; None without security
@@ -180,7 +179,9 @@ def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
 # -- Queries
 
 
-def known_node_names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
+def known_node_names(
+    spec: Spec, registered: swarm_nodes.Registrations, entries: Entries
+) -> list[str]:
     """Return every node that has been in the cluster and was not removed from it, sorted.
 
     Gossip is not enough: a rebooted server does not learn of nodes that died before.

@@ -38,14 +38,6 @@ from nodeagent.agent.converge.cluster_changes import ReloadConsul
 from nodeagent.agent.converge.markers import GracePeriod, PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import consul_binary, consul_config, dns
-from nodeagent.agent.steps.consul_binary import (
-    LeaveSystemEngine,
-    find_image_archive,
-    install_image_or_binary,
-    installed_version,
-    mark_for_restart,
-    recorded_archive,
-)
 from nodeagent.agent.steps.consul_config import (
     CONTAINER,
     MIN_FREE_BYTES,
@@ -63,7 +55,6 @@ from nodeagent.machine.consul import responses
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import consul_version
-from nodeagent.shared.consul_version import Version, format_version, parse, requested_version
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import Consul
 from nodeagent.spec.spec import NodeSpec
@@ -73,15 +64,15 @@ CRASH_LOOP_RESTARTS = 3
 
 # With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
 # cannot read. That server panics at once and at each start, until it is upgraded, too.
-WRITES_NEW_RECORDS: Version = (1, 14)
-READS_NEW_RECORDS: Version = (1, 9)
+WRITES_NEW_RECORDS: consul_version.Version = (1, 14)
+READS_NEW_RECORDS: consul_version.Version = (1, 9)
 # HashiCorp's intermediate version for upgrades from 1.8 and 1.9; it was tested in a cluster with
 # 1.8.7, and with 1.20.
 INTERMEDIATE_VERSION = "1.10.12"
 # "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
 # (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
 MAX_VERSION_JUMP = 2
-LAST_1_X_VERSION: Version = (1, 22)
+LAST_1_X_VERSION: consul_version.Version = (1, 22)
 
 # The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
 CONSUL = "Consul"
@@ -163,14 +154,14 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
 def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
     """Add the state of the installed binary, or of Consul's container in the System Engine."""
     if spec.consul.runtime != "binary":
-        is_recorded = recorded_archive(host)[0] == spec.consul.image
-        archive = find_image_archive(spec, host)
+        is_recorded = consul_binary.recorded_archive(host)[0] == spec.consul.image
+        archive = consul_binary.find_image_archive(spec, host)
         state = dataclasses.replace(state, image_archive=archive, is_archive_recorded=is_recorded)
     if spec.consul.runtime != "container":
         return dataclasses.replace(
             state,
             binary_source=host.files.read(paths.CONSUL_BINARY_SOURCE),
-            binary_version=installed_version(spec.consul, host),
+            binary_version=consul_binary.installed_version(spec.consul, host),
             keys=host.files.read(paths.CONSUL_KEYS) or "",
             invocation_to_restart=host.files.read(paths.CONSUL_RESTART_PENDING),
             system_engine_drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
@@ -226,7 +217,9 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     may_be_ours = state.config is not None and not state.system_engine_answers
     if state.agent and not is_running(state.container) and not may_be_ours:
         return _block_on_other_consul(spec, state, state.agent)
-    prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
+    prerequisite = _check_own_upgrade(spec, state) or consul_binary.install_image_or_binary(
+        spec, state
+    )
     if prerequisite:
         return prerequisite
     new_container = _update_config_and_container(spec, state, config)
@@ -236,7 +229,7 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     start = _start_container(spec, state, state.container, config)
     plan = start or _await_answer_and_reload(spec, state)
     if plan.is_done and not (state.stays_in_system_engine or state.is_leaving_system_engine):
-        return change(LeaveSystemEngine(spec.consul.image, state.image_archive))
+        return change(consul_binary.LeaveSystemEngine(spec.consul.image, state.image_archive))
     return plan
 
 
@@ -296,7 +289,9 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     """Make sure that Consul runs under systemd with this configuration."""
     if state.agent and not state.unit.is_active:
         return _block_on_other_consul(spec, state, state.agent)
-    prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
+    prerequisite = _check_own_upgrade(spec, state) or consul_binary.install_image_or_binary(
+        spec, state
+    )
     if prerequisite:
         return prerequisite
     keys = consul_config.keys_for_version(state.keys, state.binary_version)
@@ -327,7 +322,7 @@ def _replace_config(state: ConsulState, config: str) -> Plan:
     write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
     if state.needs_no_join:
         return change(write)
-    changes = [*mark_for_restart(state), write]
+    changes = [*consul_binary.mark_for_restart(state), write]
     if state.agent is None and state.config is not None and state.unit.exists:
         reason = "it may have started with the old configuration"
         changes.append(StopUnit(paths.CONSUL_UNIT, reason))
@@ -468,7 +463,7 @@ def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
 # -- Upgrade limits
 
 
-def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
+def _check_own_upgrade(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return a wait or a block if this server cannot upgrade to the spec's version yet, or None."""
     if not spec.is_server or _is_requested_consul_installed(spec, state):
         return None
@@ -513,13 +508,13 @@ def check_upgrade_path(
     side by side for a while. All limits concern servers, because workers only forward requests to
     them. The test campaign `updates` upgrades whole clusters.
     """
-    target = requested_version(consul)
-    own = parse(running)
+    target = consul_version.requested_version(consul)
+    own = consul_version.parse(running)
     if target is None or own is None:
         return None
     if target <= own:
         return None
-    new_version = format_version(target)
+    new_version = consul_version.format_version(target)
     others = _other_server_versions(node, members)
     if target >= WRITES_NEW_RECORDS:
         if own < READS_NEW_RECORDS:
@@ -539,38 +534,44 @@ def check_upgrade_path(
     if any(version >= target for version in others.values()):
         return None
     if skips_too_many_versions(own, target):
+        furthest = consul_version.format_version(furthest_upgrade(own))
         return block(
             f"the step from Consul {running} to {new_version} is too large: HashiCorp supports "
             f"{MAX_VERSION_JUMP} versions at a time, so this node goes on with {running}",
-            fix=f"upgrade every node to {format_version(furthest_upgrade(own))} first",
+            fix=f"upgrade every node to {furthest} first",
         )
     behind = sorted(name for name in others if skips_too_many_versions(others[name], target))
     if behind:
+        own_version = consul_version.format_version(own)
         return wait(
-            f"{', '.join(behind)} to run Consul {format_version(own)}: {new_version} is more than "
+            f"{', '.join(behind)} to run Consul {own_version}: {new_version} is more than "
             f"{MAX_VERSION_JUMP} versions ahead"
         )
     return None
 
 
-def _other_server_versions(node: str, members: Iterable[Member]) -> dict[str, Version]:
+def _other_server_versions(
+    node: str, members: Iterable[Member]
+) -> dict[str, consul_version.Version]:
     """Return the versions of the other servers that are alive, by name."""
     versions = {}
     for member in members:
-        version = parse(member.version)
+        version = consul_version.parse(member.version)
         if member.server and member.alive and member.name != node and version is not None:
             versions[member.name] = version
     return versions
 
 
-def furthest_upgrade(version: Version) -> Version:
+def furthest_upgrade(version: consul_version.Version) -> consul_version.Version:
     """Return the newest version to which HashiCorp supports an upgrade from this one."""
     for _ in range(MAX_VERSION_JUMP):
         version = (2, 0) if version == LAST_1_X_VERSION else (version[0], version[1] + 1)
     return version
 
 
-def skips_too_many_versions(version: Version, target: Version) -> bool:
+def skips_too_many_versions(
+    version: consul_version.Version, target: consul_version.Version
+) -> bool:
     """Whether an upgrade skips more versions than HashiCorp supports.
 
     It is not known yet which will be the last 2.x, so an upgrade from 2.x to 3.x passes.

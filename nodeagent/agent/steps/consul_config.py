@@ -22,22 +22,18 @@ from nodeagent.agent.converge.changes import Change, DaemonReload, RemoveFile, W
 from nodeagent.agent.converge.markers import GracePeriod, PendingReload
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.agent.steps import dns
-from nodeagent.agent.steps.dns import RESOLV_CONF, parse_nameservers
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.model import ConsulSelf, Container, ContainerState, Member, Unit
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared import consul_version
-from nodeagent.shared.consul_version import is_at_least
 from nodeagent.spec.keys import AUTO_JOIN, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
 CONTAINER = "consul"
 CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration
-SYSTEM_DOCKER_COMMAND = (
-    f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"  # for commands that people copy
-)
+# For commands that people copy.
+SYSTEM_DOCKER_COMMAND = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
 
 # Consul's `retry_interval`, without and with cloud auto-join. DigitalOcean allows 250 requests a
 # minute and 5,000 an hour for each token, and every new machine of a cluster sends them
@@ -73,6 +69,7 @@ MIN_FREE_BYTES = 1 << 26
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata
 # service (hashicorp/go-discover, the folders below `provider`).
 CLOUDS_NEEDING_METADATA = ("aws", "azure", "gce", "os")
+# Lets Consul reach the metadata service: see `update_drop_in`.
 DROP_IN = """\
 # Written by nodeagent: Consul needs the metadata service here, for the list of servers or for DNS.
 [Service]
@@ -398,7 +395,7 @@ def _config_for_version(config: dict[str, Any], version: str) -> dict[str, Any]:
     change only with the binary, and never cause a restart on their own. A Consul in the System
     Engine keeps the names of 1.8.
     """
-    if not is_at_least(version, _TLS_MOVED_IN):
+    if not consul_version.is_at_least(version, _TLS_MOVED_IN):
         return config
     renamed: dict[str, Any] = {}
     for name, value in config.items():
@@ -412,7 +409,7 @@ def _config_for_version(config: dict[str, Any], version: str) -> dict[str, Any]:
 def keys_for_version(text: str, version: str) -> str:
     """Return the text of keys.json with this version's names; damaged text stays unchanged."""
     names = _TOKEN_NAMES
-    if not is_at_least(version, _TOKENS_RENAMED_IN):
+    if not consul_version.is_at_least(version, _TOKENS_RENAMED_IN):
         names = {new: old for old, new in names.items()}
     try:
         keys = json_text.parse(text)
@@ -428,7 +425,8 @@ def keys_for_version(text: str, version: str) -> str:
 
 def observe_metadata_access(host: Host) -> MetadataAccessState:
     return MetadataAccessState(
-        is_dns_server=METADATA_ADDRESS in parse_nameservers(host.files.read(RESOLV_CONF)),
+        is_dns_server=port_numbers.METADATA_ADDRESS
+        in dns.parse_nameservers(host.files.read(dns.RESOLV_CONF)),
         drop_in=host.files.read(paths.CONSUL_DROP_IN),
         daemon_reload=PendingReload.observe(host, paths.CONSUL_DROP_IN_PENDING),
     )

@@ -41,7 +41,6 @@ from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import disruption as shared_disruption
 from nodeagent.shared.disruption import (
     NOTHING_SHARED,
     ClusterView,
@@ -50,6 +49,10 @@ from nodeagent.shared.disruption import (
     Objection,
     SharedStorage,
     Voters,
+    find_local_data,
+    may_leave_data,
+    objection,
+    reachable_managers,
 )
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
@@ -67,7 +70,7 @@ _DISRUPTION_BY_UNIT: dict[str, Disruption] = {
     paths.CONTAINERD_UNIT: "restart-engine",
     paths.CONSUL_UNIT: "restart-consul",
 }
-_NAMES: dict[Disruption, str] = {
+_DISRUPTION_NAMES: dict[Disruption, str] = {
     "drain": "the drain",
     "restart-consul": "the restart of Consul",
     "restart-engine": "the restart of the Engine",
@@ -113,9 +116,11 @@ def postponed(disruption: Disruption, objection: Objection) -> Plan:
     """
     reason = objection.summary
     if disruption == "restart-consul":
-        notice = f"{_NAMES[disruption]} is postponed: {reason}"
+        notice = f"{_DISRUPTION_NAMES[disruption]} is postponed: {reason}"
         return done(notice, notice=notice, code=objection.code)
-    return wait(f"{_NAMES[disruption]}, which is postponed: {reason}", code=objection.code)
+    return wait(
+        f"{_DISRUPTION_NAMES[disruption]}, which is postponed: {reason}", code=objection.code
+    )
 
 
 def _postpone_if_harmful(spec: NodeSpec, host: Host, plan: Plan) -> Plan:
@@ -124,11 +129,11 @@ def _postpone_if_harmful(spec: NodeSpec, host: Host, plan: Plan) -> Plan:
         if disruption is None:
             continue
         if isinstance(planned, (SetSwarmNode, ChangeSwarmNode)):
-            objection = _objection_to_drain(spec, host, planned)
+            obstacle = _objection_to_drain(spec, host, planned)
         else:
-            objection = own_objection(spec, host, disruption)
-        if objection is not None:
-            return postponed(disruption, objection)
+            obstacle = own_objection(spec, host, disruption)
+        if obstacle is not None:
+            return postponed(disruption, obstacle)
         if disruption == "restart-consul" and _is_consul_in_service(spec, host):
             return _lock_for_consul(spec, host) or plan
     return plan
@@ -146,13 +151,13 @@ def take_lock(lock: MaintenanceLock, node: str, disruption: Disruption) -> Plan 
         return None
     if others := [holder for holder in holders if holder.node != node]:
         return _wait_for_lock(disruption, str(others[0]))
-    reason = f"take the maintenance lock, for {_NAMES[disruption]}"
+    reason = f"take the maintenance lock, for {_DISRUPTION_NAMES[disruption]}"
     return change(TakeLock(lock.keys.restart_lock, node, lock.unchanged, reason, LOCK_TTL_S))
 
 
 def _wait_for_lock(disruption: Disruption, reason: str) -> Plan:
     if disruption == "restart-consul":  # later steps continue, since the holder may need them
-        notice = f"{_NAMES[disruption]} waits for the maintenance lock: {reason}"
+        notice = f"{_DISRUPTION_NAMES[disruption]} waits for the maintenance lock: {reason}"
         return done(notice, notice=notice, is_pending=True)
     return wait(f"the maintenance lock: {reason}")
 
@@ -187,7 +192,7 @@ def _objection_to_drain(
     nodes = host.engine.swarm_nodes()
     name = next((node.name for node in nodes if node.id == node_id), "")
     view = ClusterView(local_data=swarm_local_data(spec, host, nodes))
-    return shared_disruption.objection(view, name, "drain")
+    return objection(view, name, "drain")
 
 
 # -- Collecting the view
@@ -216,15 +221,13 @@ def swarm_local_data(
 ) -> tuple[LocalData, ...]:
     """On a manager, return the services that could start away from their data, on any node."""
     services = host.engine.swarm_services() if services is None else services
-    candidates = [
-        service for service in services if shared_disruption.may_leave_data(service, nodes)
-    ]
+    candidates = [service for service in services if may_leave_data(service, nodes)]
     if not candidates:
         return ()
     tasks = host.engine.swarm_service_tasks()
     keys = KvKeys(spec.key_prefix)
     shared = shared_storage_by_node(keys, _read_if_possible(host, keys.prefix), nodes)
-    return shared_disruption.find_local_data(candidates, tasks, nodes, shared)
+    return find_local_data(candidates, tasks, nodes, shared)
 
 
 def shared_storage_by_node(
@@ -241,7 +244,7 @@ def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objecti
     """Return why this node must not be disrupted in this way now, or None. Raises HostError."""
     view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
     view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
-    return shared_disruption.objection(view, host.network.hostname(), disruption)
+    return objection(view, host.network.hostname(), disruption)
 
 
 def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
@@ -266,7 +269,7 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()
     ]
-    managers = shared_disruption.reachable_managers(nodes)
+    managers = reachable_managers(nodes)
     return ClusterView(managers=managers, local_data=swarm_local_data(spec, host, nodes))
 
 

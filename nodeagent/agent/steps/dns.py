@@ -37,13 +37,12 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-ADDRESS = DNS_ADDRESS
+ADDRESS = port_numbers.DNS_ADDRESS
 INTERFACE = "nodeagent0"
 PORT = 53
 RULE_PRIORITY = 102  # of the unit's routing rules, after the metadata block's (100 and 101)

@@ -38,19 +38,18 @@ from nodeagent.agent.converge.changes import (
     WriteFile,
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps import engine_state, mounts
-from nodeagent.agent.steps import mtu as overlay_mtu
+from nodeagent.agent.steps import mounts, mtu
 from nodeagent.agent.steps.engine_state import (
     ROUTINE_LOG_LINE,
     EngineState,
     PendingAction,
     awaits_restart,
     observe,
+    plan_network_database_reset,
 )
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker import dockerd
-from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json, start_failures
@@ -104,7 +103,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
     obstacle = _revert_if_unsafe(state, record) or _block_if_too_old(state)
     if obstacle is not None:
         return obstacle
-    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
+    new_mtu = mtu.track_interface_mtu(state.mtus)
     if new_mtu is not None:
         return change(new_mtu)
     merged = _merge_options(spec, state, record)
@@ -133,10 +132,12 @@ def _merge_options(
         is_in_file = file_options.get("cluster-store") == daemon_json.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
         classic = daemon_json.classic_swarm_options(state.address, has_store=has_store)
-    has_mtu_option = dockerd.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
-    is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
-    mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
-    merged = daemon_json.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
+    has_mtu_option = dockerd.major_minor(state.version) >= mtu.MTU_OPTION_MIN_VERSION
+    is_below_default = state.mtus.for_overlays < mtu.DEFAULT_MTU
+    overlay_mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
+    merged = daemon_json.merge(
+        spec.engine, state.dns, file_options, record, flags, classic, overlay_mtu
+    )
     if merged.conflict:
         is_classic_option = merged.conflicting_key in classic
         code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
@@ -157,7 +158,7 @@ def diff_as_found(spec: NodeSpec, state: EngineState) -> Plan:
     """Leave an adopted Engine as it is, and report which of the spec's options it lacks."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
-    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
+    new_mtu = mtu.track_interface_mtu(state.mtus)
     if new_mtu is not None:  # it is only recorded, so that one restart applies all options
         return change(new_mtu)
     summary = f"Docker Engine {state.info.version}, as found"
@@ -410,9 +411,8 @@ def _repair_pending_marker(state: EngineState, record: EngineOptionsRecord) -> P
         return change(RemoveFile(paths.ENGINE_RESTART_PENDING))  # an earlier release wrote it
     if action is None or action.at_s:
         return None
-    if record.unconfirmed_digest and not _is_file_unconfirmed(
-        state, record
-    ):  # the file could never be written
+    if record.unconfirmed_digest and not _is_file_unconfirmed(state, record):
+        # The file could never be written.
         ended = record.without_unconfirmed()
         reverted = replace(ended, options=record.previous_options)
         return change(_write_record(reverted), RemoveFile(paths.ENGINE_RESTART_PENDING))
@@ -425,7 +425,7 @@ def _handle_failed_start(state: EngineState, record: EngineOptionsRecord) -> Pla
     Returns None if the start has not failed, or if the failure has no consequence for the options.
     """
     if state.has_broken_network_db:
-        return engine_state.plan_network_database_reset(
+        return plan_network_database_reset(
             state.network_db_path, state.networks, is_moved_away=state.is_network_db_moved
         )
     is_unresponsive = state.info is None and state.is_start_overdue
@@ -656,10 +656,11 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd.major_minor(version) < MIN_ENGINE_VERSION:
+        if version and dockerd.major_minor(version) < dockerd.MIN_ENGINE_VERSION:
+            major, minor = dockerd.MIN_ENGINE_VERSION
             return block(
                 f"Docker Engine {version} is too old",
-                fix=f"install {MIN_ENGINE_VERSION[0]}.{MIN_ENGINE_VERSION[1]} or newer",
+                fix=f"install {major}.{minor} or newer",
             )
     return None
 
@@ -677,7 +678,7 @@ def _check_storage_change(
     then on it counts as the owner's (`daemon_json.our_options`): neither a later spec nor `reset`
     changes or removes it.
     """
-    added = _added_options(state.file_options, merged)
+    added = _added_storage_options(state.file_options, merged)
     if not added:
         return None
     if state.info is None:
@@ -685,10 +686,10 @@ def _check_storage_change(
         if not is_unused:  # only the Engine knows its contents, so start it unchanged
             return _activate_file(state, record)
     else:
-        added = _differing_options(added, state.info)
+        added = _differing_storage_options(added, state.info)
         contents = _describe_contents(state, state.info)
         if added and contents:
-            return _block_change(added, state.info, contents)
+            return _block_storage_change(added, state.info, contents)
     if "data-root" in added:
         return _check_new_data_root(state, Path(added["data-root"]))
     return None
@@ -705,25 +706,25 @@ def _revert_if_unsafe(state: EngineState, record: EngineOptionsRecord) -> Plan |
         good_file = daemon_json.parse(record.good_text)
     except ValueError:  # a damaged record has no file that could be restored
         return None
-    added = _added_options(good_file, state.file_options)
-    if _differing_options(added, state.info) and _describe_contents(state, state.info):
+    added = _added_storage_options(good_file, state.file_options)
+    if _differing_storage_options(added, state.info) and _describe_contents(state, state.info):
         return _revert_unread_file(record)
     return None
 
 
-def _added_options(old_file: Options, new_file: Options) -> Options:
+def _added_storage_options(old_file: Options, new_file: Options) -> Options:
     """Return the storage options that only the new file has; the merge never replaces one."""
     added_keys = [key for key in STORAGE_OPTIONS if key in new_file and key not in old_file]
     return {key: new_file[key] for key in added_keys}
 
 
-def _running_options(info: EngineInfo) -> Options:
+def _running_storage_options(info: EngineInfo) -> Options:
     return {"data-root": info.data_root, "storage-driver": info.storage_driver}
 
 
-def _differing_options(options: Options, info: EngineInfo) -> Options:
+def _differing_storage_options(options: Options, info: EngineInfo) -> Options:
     """Return the options for which the running Engine has another value."""
-    running = _running_options(info)
+    running = _running_storage_options(info)
     return {key: value for key, value in options.items() if value.rstrip("/") != running[key]}
 
 
@@ -738,9 +739,9 @@ def _describe_contents(state: EngineState, info: EngineInfo) -> str:
     return ", ".join(name for name, is_present in is_present_by_name.items() if is_present)
 
 
-def _block_change(options: Options, info: EngineInfo, contents: str) -> Plan:
+def _block_storage_change(options: Options, info: EngineInfo, contents: str) -> Plan:
     key, value = next(iter(options.items()))
-    running_value = _running_options(info)[key]
+    running_value = _running_storage_options(info)[key]
     return block(
         f"{key} is {value} in {paths.SPEC}, but the Engine has {running_value} and is in use "
         f"({contents}); a change would hide its data, so nothing was changed",

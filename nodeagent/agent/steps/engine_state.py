@@ -15,7 +15,6 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import RenameOutsideSandbox, RestartUnit
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.agent.steps import dns, mtu, swarm_mode
-from nodeagent.agent.steps.swarm_mode import Mode
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -52,7 +51,6 @@ START_WITH_STORE_DEADLINE_S = 240.0
 EXTRA_S_PER_CPU_S = 5
 MAX_EXTRA_S = 900.0
 
-DB_FILE = NETWORK_DB  # below the Engine's data-root
 BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
 _BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have same bridge name")
 
@@ -120,7 +118,7 @@ class EngineState:
     logs: tuple[tuple[str, LogSettings], ...] = ()  # of each container
     original: str | None = None  # the owner's daemon.json, before we first wrote it
     dns: tuple[str, ...] = ()  # the DNS servers for containers
-    mode: Mode = Mode("native")
+    mode: swarm_mode.Mode = swarm_mode.Mode("native")
     address: str = ""  # this node's cluster address; read only for a classic Swarm
     store_ready: bool = False  # Consul has a quorum, and knows the Engine's token
     store_missed: bool = False  # the Engine has started without its cluster store
@@ -175,7 +173,7 @@ class EngineState:
     @property
     def has_broken_network_db(self) -> bool:
         """Whether it cannot start because of its network database, which no retry will fix."""
-        return self.is_down and _is_cause_of_failure(self.journal)
+        return self.is_down and _blames_network_database(self.journal)
 
     @property
     def is_start_overdue(self) -> bool:
@@ -304,7 +302,7 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
     if not state.has_broken_network_db:
         return state
     data_root = daemon_json.data_root(state.daemon_json, state.unit.command)
-    db_path = data_root / DB_FILE
+    db_path = data_root / NETWORK_DB
     has_copy = host.files.exists(_moved_network_database(db_path))
     return replace(
         state,
@@ -340,8 +338,8 @@ def _start_deadline_s(unit: Unit, *, has_cluster_store: bool) -> float:
 # -- The network database
 
 
-def _is_cause_of_failure(journal: Iterable[str]) -> bool:
-    """Whether the Engine's last log lines show that it exited because of this database."""
+def _blames_network_database(journal: Iterable[str]) -> bool:
+    """Whether the Engine's last log lines show that it exited because of its network database."""
     return any(_BRIDGE_TWICE.search(line) for line in journal)
 
 

@@ -26,7 +26,6 @@ from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.changes import RemoveContainer, RestartUnit, StopUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.steps import consul_config, mounts
-from nodeagent.agent.steps.mounts import DisksState
 from nodeagent.core import json_records, json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -181,7 +180,7 @@ class IdentityState:
     keeps_recorded_name: bool = False  # a renamed worker first has to leave under its old name
     in_container: bool = False  # so it shares its product UUID with others
     original_address: str = ""  # of a live machine from whose backup this one may be restored
-    disks: DisksState = field(default_factory=DisksState)
+    disks: mounts.DisksState = field(default_factory=mounts.DisksState)
 
     def desired_record(self, spec: NodeSpec) -> IdentityRecord:
         """Return the record that this machine should have under this spec."""

@@ -24,8 +24,7 @@ from nodeagent.agent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.steps import acting_server
-from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
 from nodeagent.core import json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries
@@ -61,7 +60,7 @@ def observe(spec: NodeSpec, host: Host) -> LabelsState:
     if has_published or traits_from_spec(spec) != DEFAULT_TRAITS:
         keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.traits(node), keys.refused_labels(node))
-    cluster = acting_server.observe_on_drain_server(spec, host)
+    cluster = observe_on_drain_server(spec, host)
     return LabelsState(node, has_published, entries, cluster)
 
 

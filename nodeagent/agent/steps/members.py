@@ -65,13 +65,14 @@ from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
+# How long the Swarm may list a node wrongly. A node that has just started is also briefly `down`.
+WRONG_STATUS_GRACE_S = 60.0
 
-NEW_TOKEN_COMMAND = (
-    f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
-)
+# For a worker whose token Consul has lost. Its agent then requests a new token.
+NEW_TOKEN_COMMAND = f"rm {paths.NODE_TOKEN}"
 MAX_NAMES = 5  # in one message
 
+# Absence records: see `_update_absence_records`.
 WRITES_PER_GRACE_PERIOD = 100
 MIN_INTERVAL_S = 10.0  # between two writes of a record, however short the grace period is
 MAX_ADDED_S = 60.0  # the most that one update adds, or two intervals if that is longer
@@ -284,10 +285,8 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
         if own_entry is None:
             continue
         former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
-        if (
-            service and ADOPTED_META_KEY in service.meta
-        ):  # what its owner has not set again is not restored
-            former = []
+        if service and ADOPTED_META_KEY in service.meta:
+            former = []  # on an adopted node, nothing is restored from old entries
         yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
 
 
@@ -347,7 +346,7 @@ def reconnect_falsely_down(state: MembersState) -> Iterator[Change]:
     grace_period = state.stale_status
     if addresses == grace_period.fault:
         elapsed_s = grace_period.elapsed_s(addresses)
-        if not addresses or (elapsed_s is not None and elapsed_s < GRACE_PERIOD_S):
+        if not addresses or (elapsed_s is not None and elapsed_s < WRONG_STATUS_GRACE_S):
             return
         for address, reason in reasons.items():
             yield CutConnections(address, port_numbers.SWARM_MANAGER_PORT, reason)

@@ -13,9 +13,13 @@ from nodeagent.agent.steps import consul_binary
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import address as spec_address
 from nodeagent.spec import spec as spec_file
-from nodeagent.spec.address import pinned_address
+from nodeagent.spec.address import (
+    fetch_metadata,
+    metadata_from_cache,
+    needs_metadata,
+    pinned_address,
+)
 from nodeagent.spec.spec import NodeSpec, Spec
 
 
@@ -33,15 +37,15 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
     provider's answer is cached in a file.
     """
     if not may_ask_provider:
-        spec = spec_address.metadata_from_cache(spec, host.files.read(paths.METADATA))
-        if spec_address.needs_metadata(spec):
+        spec = metadata_from_cache(spec, host.files.read(paths.METADATA))
+        if needs_metadata(spec):
             raise HostError("read", paths.METADATA, "the agent has not asked the provider yet")
     return NodeSpec(consul_binary.resolve_runtime(with_address(spec, host), host))
 
 
 def with_address(spec: Spec, host: Host) -> Spec:
     """Resolve only the metadata and address, without querying an Engine. Raises like `resolve`."""
-    spec = spec_address.fetch_metadata(spec, host)
+    spec = fetch_metadata(spec, host)
     try:
         identity = host.files.read(paths.IDENTITY)
         is_member = host.files.exists(paths.SWARM_MODE)

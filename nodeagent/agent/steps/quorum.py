@@ -30,8 +30,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, JoinConsul
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps import secrets
-from nodeagent.agent.steps import voters as saved_voters
+from nodeagent.agent.steps import secrets, voters
 from nodeagent.agent.steps.acls import AclState, cluster_acl_changes, observe_acls
 from nodeagent.agent.steps.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
 from nodeagent.core import paths
@@ -39,10 +38,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Member
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.drain_records import DrainRequest
-from nodeagent.shared.records.kv_keys import readable_entries
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
@@ -158,8 +156,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
         if not is_known:
             return replace(state, is_token_known=is_known)
         if len(state.live_servers) > spec.servers:
-            voters = tuple(host.consul.voters().values())
-            state = replace(state, voters=voters)
+            state = replace(state, voters=tuple(host.consul.voters().values()))
         state = replace(state, acls=observe_acls(spec, host))
     state = replace(state, restore=_observe_restore(spec, host))
     servers_by_srv = host.resolver.consul_servers(spec.domain)
@@ -186,7 +183,7 @@ def _outdated_requests(spec: NodeSpec, host: Host) -> Iterator[str]:
     This step withdraws them, because it runs even while the step `engine` is blocked.
     """
     entries = readable_entries(spec, host)
-    keys, node = kv_keys.KvKeys(spec.key_prefix), host.network.hostname()
+    keys, node = KvKeys(spec.key_prefix), host.network.hostname()
     if entries.get(keys.leaving(node), ABSENT).value:  # `leave` stops the agent first
         yield keys.leaving(node)
     drain = DrainRequest.parse(entries.get(keys.drain_request(node), ABSENT).value)
@@ -206,12 +203,11 @@ def _new_voter_names(host: Host, state: QuorumState) -> str | None:
     Consul is queried for its voters only while the live servers differ from the recorded ones.
     """
     record = host.files.read(paths.VOTER_NAMES)
-    recorded = saved_voters.parse(record)
+    recorded = voters.parse(record)
     living = {server.node_id: server.name for server in state.live_servers}
     if recorded == living:
         return None
-    voters = host.consul.voters()
-    new_names = saved_voters.dump(recorded, voters)
+    new_names = voters.dump(recorded, host.consul.voters())
     return None if record == new_names else new_names
 
 

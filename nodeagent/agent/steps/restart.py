@@ -19,7 +19,6 @@ from nodeagent.agent.converge.cluster_changes import DeleteKeys, ReleaseLock, Up
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import disruption, swarm_mode
-from nodeagent.agent.steps.disruption import own_objection
 from nodeagent.agent.steps.engine import mark_restart_pending
 from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart
 from nodeagent.core import paths
@@ -38,8 +37,9 @@ from nodeagent.shared.records.drain_records import (
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
-# An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
-GRACE_PERIOD_S = 150.0
+# How long the Swarm may list this node under a wrong name. An Engine reports a new name after 20 s,
+# and the other managers cut its connections after 60 s.
+WRONG_NAME_GRACE_S = 150.0
 _RESTARTED = " (restarted)"  # appended to the wrong name in the marker file
 
 
@@ -134,7 +134,7 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         state = replace(state, drain=_observe_drain(spec, host, state))
     if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
         return state
-    return replace(state, objection=own_objection(spec, host, state.disruption))
+    return replace(state, objection=disruption.own_objection(spec, host, state.disruption))
 
 
 def _observe_drain(spec: NodeSpec, host: Host, state: RestartState) -> OwnDrain:
@@ -202,7 +202,9 @@ def _restart_under_lock(state: RestartState) -> Plan:
                 DeleteKeys((key,), "end this node's drain, since its restart has to wait")
             )
         return disruption.postponed(state.disruption, state.objection)
-    if plan := disruption.take_lock(state.lock, state.node, state.disruption) or _drain(state):
+    if plan := disruption.take_lock(state.lock, state.node, state.disruption) or _request_drain(
+        state
+    ):
         return plan
     session = state.lock.entry.held_by(state.node)
     if state.needs_reboot:
@@ -221,7 +223,7 @@ def release_lock(_spec: NodeSpec, state: RestartState) -> Plan:
     return done("no restart of the Engine is due", is_pending=is_pending, notice=notice)
 
 
-def _drain(state: RestartState) -> Plan | None:
+def _request_drain(state: RestartState) -> Plan | None:
     """Request a drain first; None once it has ended, or if the servers do not answer in time."""
     drain = state.drain
     if not drain.is_needed:
@@ -286,7 +288,7 @@ def _plan_restart_for_hostname(state: HostnameState) -> tuple[Change, ...]:
     elapsed_s = grace_period.elapsed_s(wrong_name)
     if elapsed_s is None:
         return (grace_period.start(wrong_name),)
-    if elapsed_s < GRACE_PERIOD_S:
+    if elapsed_s < WRONG_NAME_GRACE_S:
         return ()
     restart = PendingAction("restart", grace_period.now_s)
     return (

@@ -31,8 +31,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.spec.spec import NodeSpec
 
@@ -171,7 +171,7 @@ def _ids_left_on_purpose(spec: NodeSpec, entries: Entries, node: str) -> list[st
 
     The value is `STATE ID…`; no id equals the name of a state.
     """
-    leaving_key = kv_keys.KvKeys(spec.key_prefix).leaving(node)
+    leaving_key = KvKeys(spec.key_prefix).leaving(node)
     leaving = entries.get(leaving_key, ABSENT)
     return leaving.value.split()
 
@@ -208,7 +208,7 @@ def removal_status_key(spec: NodeSpec, node: str) -> str:
 
     The value is `asked ID`, and then `removed ID …`; there is no answer while the node is listed.
     """
-    return f"{kv_keys.KvKeys(spec.key_prefix).node_prefix(node)}swarm"
+    return f"{KvKeys(spec.key_prefix).node_prefix(node)}swarm"
 
 
 def is_removed(removal_status: Entry, swarm_id: str) -> bool:

@@ -25,7 +25,6 @@ from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.consul_binary import installed_version
-from nodeagent.agent.steps.consul_config import read_if_private
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -192,7 +191,7 @@ def observe(spec: NodeSpec, host: Host) -> SecretsState:
     except SpecError as error:
         return SecretsState(hostname, now, error.problems[0])
 
-    files = {path: read_if_private(host.files, path) for path in _CONSUL_FILES}
+    files = {path: consul_config.read_if_private(host.files, path) for path in _CONSUL_FILES}
     pem = files[paths.CONSUL_CERTIFICATE] or ""
     try:
         certificate = host.pki.certificates(pem)[0]

@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent.agent.classic import classic_swarm
-from nodeagent.agent.classic.classic_swarm import MembershipState
 from nodeagent.agent.converge.changes import (
     Change,
     RemoveContainer,
@@ -40,7 +39,6 @@ from nodeagent.agent.converge.cluster_changes import (
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import saved_labels, surviving_worker, swarm_mode, swarm_state
 from nodeagent.agent.steps.engine import mark_restart_pending
-from nodeagent.agent.steps.swarm_mode import Kind, Mode
 from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import Secret
@@ -51,8 +49,7 @@ from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.kv_keys import readable_entries
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.recovery_records import RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
@@ -83,9 +80,11 @@ _EXPIRED_ERROR = "not valid after"  # swarmkit ca/certificates.go, `checkExpiry`
 class SwarmState:
     """This node's membership in its Swarm, and which kind of Swarm the cluster has agreed on."""
 
-    mode: Mode  # this node's kind of Swarm
+    mode: swarm_mode.Mode  # this node's kind of Swarm
     agreed: Entry | None  # the cluster's kind in Consul; None until a server has recorded it
-    member: NativeState | MembershipState | None  # None if the Engine does not support the kind
+    member: (
+        NativeState | classic_swarm.MembershipState | None
+    )  # None if the Engine does not support the kind
     containers: tuple[str, ...] = ()  # left over on a node whose Swarm was classic before
 
 
@@ -103,7 +102,7 @@ def observe(spec: NodeSpec, host: Host) -> SwarmState:
     return SwarmState(chosen, agreed, native_state, containers)
 
 
-def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
+def _left_over_containers(host: Host, chosen: swarm_mode.Mode) -> tuple[str, ...]:
     if chosen.recorded != "classic":
         return ()
     if host.system_engine.info() is None:
@@ -147,7 +146,7 @@ def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:
     return _block_on_other_kind(spec, chosen, agreed)
 
 
-def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
+def _record_kind(spec: NodeSpec, kind: swarm_mode.Kind) -> Plan | None:
     """Record the cluster's kind on a server; a native worker need not wait for that."""
     if spec.is_server:
         key = swarm_mode.cluster_mode_key(spec)
@@ -158,7 +157,7 @@ def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
     return None
 
 
-def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
+def _block_on_other_kind(spec: NodeSpec, chosen: swarm_mode.Mode, agreed: str) -> Plan:
     key = swarm_mode.cluster_mode_key(spec)
     delete_key = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
@@ -424,7 +423,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
             fix=f"on a manager: docker node demote {state.node}",
         )
-    keys = kv_keys.KvKeys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     key = keys.server_swarm_id(state.node)
     claimed = state.entry(key)
     if claimed.value != swarm.node_id:

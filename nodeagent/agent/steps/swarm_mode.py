@@ -20,8 +20,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json as spec_daemon_json
-from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN
+from nodeagent.spec import daemon_json
 from nodeagent.spec.spec import Spec
 
 Kind = Literal["classic", "native"]
@@ -82,8 +81,7 @@ def data_root(host: Host) -> Path:
     command: tuple[CommandWord, ...] = ()
     with contextlib.suppress(HostError):
         command = host.systemd.unit(paths.ENGINE_UNIT).command
-    daemon_json = host.files.read(paths.DAEMON_JSON)
-    return spec_daemon_json.data_root(daemon_json, command)
+    return daemon_json.data_root(host.files.read(paths.DAEMON_JSON), command)
 
 
 def cluster_mode_key(spec: Spec) -> str:
@@ -103,7 +101,7 @@ def why_not_classic(host: Host) -> str:
     version = host.engine_program.version()
     if not version:
         return "there is no Docker Engine"
-    if major_minor(version) >= CLUSTER_STORE_REMOVED_IN:
+    if major_minor(version) >= daemon_json.CLUSTER_STORE_REMOVED_IN:
         return f"cluster-store was removed in Docker Engine 23.0 and this is {version}"
     if not host.engine_program.has_consul():
         return f"this build of Docker Engine {version} has no Consul in it"

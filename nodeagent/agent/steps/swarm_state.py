@@ -34,8 +34,8 @@ from nodeagent.machine.model import (
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreRecord
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Adoption, SwarmKeys, SwarmRecord
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
@@ -136,7 +136,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     published_id = _published_swarm_id(spec, state)
     is_in_other_swarm = published_id != "" and swarm.cluster_id not in ("", published_id)
     is_joining = published_id != "" and swarm.state == "inactive"
-    is_restored = kv_keys.KvKeys(spec.key_prefix).restored in state.entries
+    is_restored = KvKeys(spec.key_prefix).restored in state.entries
     if is_joining or is_restored or state.has_new_address:
         state = replace(state, managers=host.consul.instances(MANAGER_SERVICE))
     if is_in_other_swarm or not spec.is_server:
@@ -227,7 +227,7 @@ def _with_former_entries(
     former = swarm_nodes.former_entries(nodes, state.node, ids_in_use)
     if not former:
         return state
-    keys = kv_keys.KvKeys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     leaving = host.consul.get(keys.leaving(state.node))
     return replace(
         state,
