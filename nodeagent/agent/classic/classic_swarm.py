@@ -33,7 +33,7 @@ from nodeagent.agent.converge.cluster_changes import ReleaseLock
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.steps import consul_binary, consul_config, dns
-from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart
+from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart, mark_restart_pending
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -70,7 +70,6 @@ NO_PRIMARY_GRACE_S = 2.0
 # The number of other Engines that an Engine is introduced to. All nodes choose the same ones, so
 # one would be enough; the rest are in case it is down.
 MAX_INTRODUCTIONS = 3
-CRASH_LOOP_RESTARTS = 3  # this many restarts by the System Engine count as a crash loop
 # Where a manager's container has the certificates of the Engine's port.
 _CONTAINER_TLS_DIRECTORY = "/tls"
 
@@ -356,7 +355,7 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
         return StartContainer(container.name)
     if present.status != "restarting":  # paused or dead: it cannot be started
         return RunContainer(container)
-    if present.restarts < CRASH_LOOP_RESTARTS:
+    if present.restarts < consul_config.CRASH_LOOP_RESTARTS:
         return wait(f"container {container.name} to restart")
     last_line = present.last_lines[-1] if present.last_lines else "its log is empty"
     return block(
@@ -440,9 +439,7 @@ def _handle_engine_start(state: MembershipState) -> Plan:
     """
     mark_checked = WriteFile(paths.STOPPED_CONTAINERS_CHECKED, state.invocation, 0o600)
     if state.stopped_containers and state.checked_invocation is None:
-        pending = PendingAction("restart", 0)
-        restart = WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
-        return change(restart, mark_checked)
+        return change(mark_restart_pending(), mark_checked)
     others = sorted(state.registered - {state.engine_endpoint})[:MAX_INTRODUCTIONS]
     if not others:
         return change(mark_checked)

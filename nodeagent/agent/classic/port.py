@@ -31,7 +31,7 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import swarm_mode
-from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart
+from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart, mark_restart_pending
 from nodeagent.agent.steps.secrets import (
     IssueCertificate,
     LoadedSecrets,
@@ -372,10 +372,9 @@ def _mark_pending() -> tuple[Change, Change]:
 
     The restart's time is 0, because the Engine may start on its own before the files are complete.
     """
-    restart = PendingAction("restart", 0)
     return (
         WriteFile(paths.ENGINE_PORT_PENDING, _FILES_CHANGED, 0o600),
-        WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
+        mark_restart_pending(),
     )
 
 

@@ -59,9 +59,6 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import Consul
 from nodeagent.spec.spec import NodeSpec
 
-# This many restarts by the System Engine count as a crash loop; a single one may be an accident.
-CRASH_LOOP_RESTARTS = 3
-
 # With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
 # cannot read. That server panics at once and at each start, until it is upgraded, too.
 WRITES_NEW_RECORDS: consul_version.Version = (1, 14)
@@ -261,7 +258,7 @@ def _start_container(
     spec: NodeSpec, state: ConsulState, container: ContainerState, config: str
 ) -> Plan | None:
     """Return the next plan towards a running container; None if it runs."""
-    if state.agent is None and container.restarts >= CRASH_LOOP_RESTARTS:
+    if state.agent is None and container.restarts >= consul_config.CRASH_LOOP_RESTARTS:
         return _handle_crash_loop(state, container)
     if container.status == "restarting":
         return wait("Consul to restart")

@@ -18,7 +18,14 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.converge.changes import Change, DaemonReload, RemoveFile, WriteFile
+from nodeagent.agent.converge.changes import (
+    Change,
+    DaemonReload,
+    RemoveFile,
+    RestartContainer,
+    RestartUnit,
+    WriteFile,
+)
 from nodeagent.agent.converge.markers import GracePeriod, PendingReload
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.agent.steps import dns
@@ -34,6 +41,8 @@ CONTAINER = "consul"
 CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration
 # For commands that people copy.
 SYSTEM_DOCKER_COMMAND = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
+# This many restarts by the System Engine count as a crash loop; a single one may be an accident.
+CRASH_LOOP_RESTARTS = 3
 
 # Consul's `retry_interval`, without and with cloud auto-join. DigitalOcean allows 250 requests a
 # minute and 5,000 an hour for each token, and every new machine of a cluster sends them
@@ -481,6 +490,13 @@ def read_if_private(files: Files, path: Path) -> str | None:
 
 def is_running(container: ContainerState | None) -> bool:
     return container is not None and container.status == "running"
+
+
+def restart_consul(spec: NodeSpec, reason: str) -> Change:
+    """Return the change that restarts Consul, whichever runtime runs it."""
+    if spec.consul.runtime == "container":
+        return RestartContainer(CONTAINER, reason)
+    return RestartUnit(paths.CONSUL_UNIT, reason)
 
 
 def block_on_full_disk(free_bytes: int) -> Plan:

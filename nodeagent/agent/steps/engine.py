@@ -44,6 +44,7 @@ from nodeagent.agent.steps.engine_state import (
     EngineState,
     PendingAction,
     awaits_restart,
+    mark_restart_pending,
     observe,
     plan_network_database_reset,
 )
@@ -568,15 +569,6 @@ def _write_record(record: EngineOptionsRecord) -> Change:
 def _mark_pending(kind: str, state: EngineState) -> Change:
     """Write a `PendingAction` of this kind, with the current time."""
     pending = PendingAction(kind, state.now_s)
-    return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
-
-
-def mark_restart_pending() -> Change:
-    """Mark a restart as pending, with no time yet; this precedes the change that requires it.
-
-    In a Swarm, the step `restart` performs it once the node holds the maintenance lock.
-    """
-    pending = PendingAction("restart", 0)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.converge.changes import RenameOutsideSandbox, RestartUnit
+from nodeagent.agent.converge.changes import Change, RenameOutsideSandbox, RestartUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.agent.steps import dns, mtu, swarm_mode
 from nodeagent.core import paths
@@ -84,6 +84,15 @@ class PendingAction:
 def awaits_restart(pending: PendingAction | None) -> bool:
     """Whether the Engine has to be restarted before it has its new options."""
     return pending is not None and pending.kind == "restart"
+
+
+def mark_restart_pending() -> Change:
+    """Mark a restart as pending, with no time yet; this precedes the change that requires it.
+
+    In a Swarm, the step `restart` performs it once the node holds the maintenance lock.
+    """
+    pending = PendingAction("restart", 0)
+    return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
 @frozen_dataclass

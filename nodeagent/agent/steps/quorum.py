@@ -20,10 +20,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
-    Change,
     RemoveFile,
-    RestartContainer,
-    RestartUnit,
     StartTransientUnit,
     WriteFile,
 )
@@ -32,7 +29,11 @@ from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import secrets, voters
 from nodeagent.agent.steps.acls import AclState, cluster_acl_changes, observe_acls
-from nodeagent.agent.steps.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
+from nodeagent.agent.steps.consul_config import (
+    is_dns_name,
+    restart_consul,
+    uses_cloud_auto_join,
+)
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -349,15 +350,9 @@ def _wait_for_acls(spec: NodeSpec, state: QuorumState) -> Plan:
     awaited = "Consul to start its ACL system"
     if not spec.is_server:  # a worker's Consul only passes on what a server answers
         return wait(awaited)
-    restart = _restart_consul(spec, "it has a leader, but stays in legacy ACL mode")
+    restart = restart_consul(spec, "it has a leader, but stays in legacy ACL mode")
     grace = state.legacy_acls_grace
     return grace.act_after(LEGACY_ACLS_GRACE_S, fault="legacy", awaited=awaited, remedy=restart)
-
-
-def _restart_consul(spec: NodeSpec, reason: str) -> Change:
-    if spec.consul.runtime == "container":
-        return RestartContainer(CONTAINER, reason)
-    return RestartUnit(paths.CONSUL_UNIT, reason)
 
 
 def _count_servers_in_dns(state: QuorumState) -> int:
@@ -385,7 +380,7 @@ def _wait_for_servers(
 
 def _retry_auto_join(spec: NodeSpec, state: QuorumState, awaited: str) -> Plan:
     """Restart a Consul that stays alone for ALONE_GRACE_S, so that it retries cloud auto-join."""
-    restart = _restart_consul(spec, "it has found no other node, and has to ask the cloud again")
+    restart = restart_consul(spec, "it has found no other node, and has to ask the cloud again")
     return state.alone_grace.act_after(
         ALONE_GRACE_S, fault="alone", awaited=awaited, remedy=restart
     )

@@ -19,8 +19,7 @@ from nodeagent.agent.converge.cluster_changes import DeleteKeys, ReleaseLock, Up
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import disruption, swarm_mode
-from nodeagent.agent.steps.engine import mark_restart_pending
-from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart
+from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart, mark_restart_pending
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass

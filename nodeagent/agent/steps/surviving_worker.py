@@ -14,15 +14,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from nodeagent.agent.converge.changes import (
-    Change,
-    RestartContainer,
-    RestartUnit,
     StartTransientUnit,
     WriteFile,
 )
 from nodeagent.agent.converge.plan import Plan, change, wait
-from nodeagent.agent.steps.consul_config import CONTAINER
-from nodeagent.agent.steps.engine import mark_restart_pending
+from nodeagent.agent.steps.consul_config import restart_consul
+from nodeagent.agent.steps.engine_state import mark_restart_pending
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import (
@@ -111,9 +108,7 @@ def diff_after_restore(spec: NodeSpec, state: LostManagers) -> Plan:
         return wait(f"the Engine to reach the restored Swarm at {state.manager}")
     # The new servers never had the lost nodes in their gossip, and so cannot take them out of it.
     reason = "it would miss the lost nodes for three days"
-    restart: Change = RestartUnit(paths.CONSUL_UNIT, reason)
-    if spec.consul.runtime == "container":
-        restart = RestartContainer(CONTAINER, reason)
+    restart = restart_consul(spec, reason)
     return change(redirect_unit(state.manager, state.former, state.unused), restart)
 
 

@@ -38,7 +38,7 @@ from nodeagent.agent.converge.cluster_changes import (
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import saved_labels, surviving_worker, swarm_mode, swarm_state
-from nodeagent.agent.steps.engine import mark_restart_pending
+from nodeagent.agent.steps.engine_state import mark_restart_pending
 from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import Secret
