@@ -51,9 +51,7 @@ from nodeagent.shared.disruption import (
     Disruption,
     LocalData,
     Objection,
-    Voters,
     objection,
-    reachable_managers,
 )
 from nodeagent.shared.records import swarm_records
 from nodeagent.spec.cluster_secrets import ServerSecrets, load
@@ -359,28 +357,32 @@ def objection_to_leaving(
 
     A worker has no vote in Consul, but somebody may have promoted it to a manager by hand.
     """
-    view = ClusterView(local_data=state.local_data, servers=spec.servers)
-    if has_quorums:
-        alive = {*state.alive, state.node}
-        servers = {name: name in alive for name in state.voters if state.was_server}
-        view = replace(view, consul_servers=servers, managers=_managers(state))
+    view = ClusterView.of(
+        voters=state.voters if has_quorums and state.was_server else (),
+        alive={*state.alive, state.node},
+        nodes=_swarm_nodes(state) if has_quorums else (),
+        local_data=state.local_data,
+        servers=spec.servers,
+    )
     return objection(view, state.node, disruption)
 
 
 def can_demote(state: DepartureState) -> bool:
     """Whether the Swarm's managers will have a quorum without this node."""
-    view = ClusterView(managers=_managers(state))
+    view = ClusterView.of(nodes=_swarm_nodes(state))
     return objection(view, state.node, "demote") is None
 
 
-def _managers(state: DepartureState) -> Voters:
-    """Return the managers. This node is listed by its cluster name, and counts as reachable."""
+def _swarm_nodes(state: DepartureState) -> list[SwarmNode]:
+    """Return the Swarm's nodes, with this node under its name in the cluster.
+
+    This node counts as reachable, because its own Engine returned the list.
+    """
     own = state.own_swarm_node
-    nodes = [
+    return [
         replace(node, name=state.node, is_reachable=True) if node == own else node
         for node in state.nodes or ()
     ]
-    return reachable_managers(nodes)
 
 
 # -- Shared plans

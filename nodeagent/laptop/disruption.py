@@ -69,9 +69,10 @@ def check(
         for machine, name in names.items()
         if name in with_data and not is_forced
     }
-    view = ClusterView(
-        consul_servers={name: name in alive for name in _VOTER.findall(report.peers)},
-        managers=disruption.reachable_managers(nodes),
+    view = ClusterView.of(
+        voters=_VOTER.findall(report.peers),
+        alive=alive,
+        nodes=nodes,
         local_data=disruption.find_local_data(services, tasks, nodes, shared),
     )
     named = [(names[machine], each) for machine, each in planned]

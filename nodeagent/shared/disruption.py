@@ -138,6 +138,24 @@ class ClusterView:
     local_data: Sequence[LocalData] = ()
     servers: int = 0  # how many the spec asks for; 0: as many as there are
 
+    @classmethod
+    def of(
+        cls,
+        *,
+        voters: Iterable[str] = (),
+        alive: Collection[str] = (),
+        nodes: Sequence[SwarmNode] = (),
+        local_data: Sequence[LocalData] = (),
+        servers: int = 0,
+    ) -> ClusterView:
+        """Build a view from Consul's voters and live members, and a native Swarm's nodes."""
+        return cls(
+            consul_servers={name: name in alive for name in voters},
+            managers=reachable_managers(nodes),
+            local_data=local_data,
+            servers=servers,
+        )
+
 
 @frozen_dataclass
 class Objection:
@@ -210,6 +228,13 @@ def objection(
     if is_forced or disruption not in _ENDS_TASKS:
         return None
     return data_objection([each for each in view.local_data if each.node == node])
+
+
+def drain_objection(
+    local_data: Sequence[LocalData], node: str, *, is_forced: bool = False
+) -> Objection | None:
+    """Return why a node must not be drained now; None if it may. A drain risks no quorum."""
+    return objection(ClusterView(local_data=local_data), node, "drain", is_forced=is_forced)
 
 
 def data_objection(local_data: Sequence[LocalData]) -> Objection | None:

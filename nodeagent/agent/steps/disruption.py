@@ -49,10 +49,10 @@ from nodeagent.shared.disruption import (
     Objection,
     SharedStorage,
     Voters,
+    drain_objection,
     find_local_data,
     may_leave_data,
     objection,
-    reachable_managers,
 )
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
@@ -191,8 +191,7 @@ def _objection_to_drain(
     node_id = planned.node.id if isinstance(planned, SetSwarmNode) else planned.node_id
     nodes = host.engine.swarm_nodes()
     name = next((node.name for node in nodes if node.id == node_id), "")
-    view = ClusterView(local_data=swarm_local_data(spec, host, nodes))
-    return objection(view, name, "drain")
+    return drain_objection(swarm_local_data(spec, host, nodes), name)
 
 
 # -- Collecting the view
@@ -269,8 +268,7 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()
     ]
-    managers = reachable_managers(nodes)
-    return ClusterView(managers=managers, local_data=swarm_local_data(spec, host, nodes))
+    return ClusterView.of(nodes=nodes, local_data=swarm_local_data(spec, host, nodes))
 
 
 def _running_engine(host: Host) -> EngineInfo | None:

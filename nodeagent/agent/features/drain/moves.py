@@ -30,7 +30,11 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import ClusterView, LocalData, Objection, objection
+from nodeagent.shared.disruption import (
+    LocalData,
+    Objection,
+    drain_objection,
+)
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MOVE_TIMEOUT_S,
@@ -74,8 +78,7 @@ class Drain:
         """Why the node must not be drained now; None if it may be, or is already drained."""
         if self.node.availability == "drain":
             return None
-        view = ClusterView(local_data=self.local_data)
-        return objection(view, self.node.name, "drain", is_forced=self.is_forced)
+        return drain_objection(self.local_data, self.node.name, is_forced=self.is_forced)
 
     @property
     def cause(self) -> str:

@@ -408,9 +408,10 @@ def _objection_to_update(
 ) -> disruption.Objection | None:
     """Return why this node must not be updated now; None if it may."""
     cluster = state.cluster
-    view = disruption.ClusterView(
-        consul_servers={name: name in cluster.alive for name in cluster.voters},
-        managers=disruption.reachable_managers(cluster.swarm),
+    view = disruption.ClusterView.of(
+        voters=cluster.voters,
+        alive=cluster.alive,
+        nodes=cluster.swarm,
         local_data=state.local_data,
         servers=spec.servers,
     )
