@@ -9,13 +9,13 @@ import pytest
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.steps import members
 from nodeagent.agent.steps.acting_server import MembersState
-from nodeagent.agent.steps.members import GRACE_PERIOD_S
+from nodeagent.agent.steps.members import WRONG_STATUS_GRACE_S
 from nodeagent.core import paths
 from tests.unit.agent.steps.members.test_manage_members import HEALTHY, listed, off, swarm
 from tests.unit.clusters.native import cluster, converge, cycle
 
 
-def marked(state: MembersState, address: str, ago_s: float = GRACE_PERIOD_S) -> MembersState:
+def marked(state: MembersState, address: str, ago_s: float = WRONG_STATUS_GRACE_S) -> MembersState:
     """The same, with a grace period for this address that was started so long ago."""
     content = f"{1000 - ago_s:.0f} {address}"
     return replace(state, stale_status=GracePeriod(paths.STALE_NODE_STATUS, content, 1000.0))
@@ -42,7 +42,7 @@ MISTAKEN = called("server12", "worker21")
     [
         pytest.param(HEALTHY, (), id="all-are-ready"),
         pytest.param(DOWN, CUT[1:], id="one-is-down-since-now"),
-        pytest.param(marked(DOWN, "10.10.0.21", GRACE_PERIOD_S - 1), (), id="not-for-long"),
+        pytest.param(marked(DOWN, "10.10.0.21", WRONG_STATUS_GRACE_S - 1), (), id="not-for-long"),
         pytest.param(MARKED, CUT, id="for-long-enough"),
         pytest.param(replace(MARKED, swarm=HEALTHY.swarm), CUT[1:], id="it-is-back"),
         pytest.param(off("worker21"), (), id="it-is-off"),
@@ -76,6 +76,6 @@ def test_a_cluster_reconnects_nodes_that_are_falsely_down() -> None:
     for _ in range(3):
         for machine in world.machines.values():
             cycle(machine)
-            machine.clock.t += GRACE_PERIOD_S
+            machine.clock.t += WRONG_STATUS_GRACE_S
     assert native_swarm.falsely_down == set()
     converge(world)

@@ -6,7 +6,7 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change, RestartUnit
 from nodeagent.agent.converge.cycle import apply_change
-from nodeagent.agent.steps.restart import GRACE_PERIOD_S
+from nodeagent.agent.steps.restart import WRONG_NAME_GRACE_S
 from nodeagent.machine.protocols import Host
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import World
@@ -51,7 +51,7 @@ def test_a_manager_with_a_workers_host_name_gets_its_own_back(
     swarm.mistaken[manager] = "worker21"
     assert names(world).count("worker21") == 2
     assert cycle(world.machines[manager]).message.endswith("the Swarm calls this node worker21")
-    assert restarts_within(world, 3 * GRACE_PERIOD_S) == restarts
+    assert restarts_within(world, 3 * WRONG_NAME_GRACE_S) == restarts
     assert names(world) == list(world.machines)
     converge(world)
     assert "calls" not in cycle(world.machines[manager]).message
@@ -62,7 +62,7 @@ def test_a_name_that_is_wrong_for_a_while_restarts_nothing() -> None:
     engine = world.machines["worker21"].engine
     for _ in range(3):
         engine.own_name = "localhost"
-        assert restarts_within(world, GRACE_PERIOD_S) == []
+        assert restarts_within(world, WRONG_NAME_GRACE_S) == []
         engine.own_name = ""
         assert restarts_within(world, ROUND_S) == []
 
@@ -71,7 +71,7 @@ def test_a_restart_that_does_not_help_is_not_made_again() -> None:
     world = ready_cluster()
     worker = world.machines["worker21"]
     worker.engine.own_name = "box"
-    assert restarts_within(world, 5 * GRACE_PERIOD_S, keeps="box") == [
+    assert restarts_within(world, 5 * WRONG_NAME_GRACE_S, keeps="box") == [
         "the Swarm calls this node box"
     ]
     last = cycle(worker)
