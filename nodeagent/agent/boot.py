@@ -125,7 +125,7 @@ def diff(spec: NodeSpec, state: BootState) -> Plan:
         # There is no record yet, or it cannot be read: the agent's step `identity` reports which.
         return done("no record says which machine this state belongs to")
     if not machine.has_machine_id:
-        return done("this machine has no name yet")
+        return done("this machine has no machine-id yet")
     if not is_copied:
         return _plan_address_change(state, recorded.address)
     if machine.running_units:

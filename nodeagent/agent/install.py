@@ -126,7 +126,7 @@ class StartAgent:
     """
 
     def __str__(self) -> str:
-        return f"start {paths.AGENT_UNIT}, or restart it if it runs"
+        return f"start {paths.AGENT_UNIT}, or restart it if it is running"
 
     def apply(self, host: Host) -> None:
         host.systemd.restart_no_block(paths.AGENT_UNIT)
@@ -268,7 +268,9 @@ def _installed_spec(host: Host) -> Spec:
 def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
     """Return the text for secrets.json; None when the installed keys are newer and stay."""
     if not node.is_secured:
-        raise UsageError("the spec says `security: off`, so --secrets has no use: drop one")
+        raise UsageError(
+            "the spec says `security: off`, so --secrets has no effect: remove one of them"
+        )
     new = cluster_secrets.load(source, node.role, host.files, host.pki)
     installed_text = host.files.read(paths.SECRETS) or ""
     try:

@@ -167,8 +167,7 @@ def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool)
     if state.entries is None:
         drain = f"docker node update --availability drain {state.node}"
         return block(
-            "the servers do not know this node's token any more, so it cannot ask them for "
-            "anything",
+            "the servers no longer know this node's token, so it cannot ask them for anything",
             fix=f"on a server: {drain}; then here: {_LEAVE_ANYWAY}",
         )
     if record.phase != "asked":

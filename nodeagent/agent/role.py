@@ -49,7 +49,7 @@ from nodeagent.spec.cluster_secrets import ServerSecrets, dump, for_workers
 from nodeagent.spec.spec import NodeSpec
 
 _PROVIDE_SECRETS_FIX = (
-    f"bring a server's secrets.json: nodeagent install --spec {paths.SPEC} --secrets FILE; or go "
+    f"install a server's secrets.json: nodeagent install --spec {paths.SPEC} --secrets FILE; or go "
     "back to role: worker"
 )
 
@@ -128,7 +128,8 @@ def change_role(spec: NodeSpec, state: DepartureState) -> Plan:
 def _become_server(spec: NodeSpec, state: DepartureState) -> Plan:
     if state.secrets_problem:
         return block(
-            f"this worker is to be a server: {state.secrets_problem}", fix=_PROVIDE_SECRETS_FIX
+            f"this worker cannot become a server yet: {state.secrets_problem}",
+            fix=_PROVIDE_SECRETS_FIX,
         )
     return change(_update_identity(state, "role", spec.role))
 
@@ -138,7 +139,7 @@ def _become_worker(spec: NodeSpec, state: DepartureState) -> Plan:
         directories = " and ".join(state.server_data_directories)
         return block(
             f"{directories} may hold the cluster's keys, which a worker may not have",
-            fix="move that to another machine, or remove it",
+            fix="move that data to another machine, or remove it",
         )
     if objection := objection_to_leaving(spec, state, "demote"):
         return block(objection.message, fix=objection.fix)

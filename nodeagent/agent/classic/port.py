@@ -513,10 +513,10 @@ def reason_to_reissue(signed: SignedCertificate | None, identity: PortIdentity) 
     if signed is None:
         return "there is none"
     if not _names_this_node(signed, identity):
-        return "the one here names another node"
+        return "the current one is for another node"
     certificate = signed.certificate
     if certificate.issuer != identity.authorities[0]:
-        return "the one here is of another CA"
+        return "the current one is from another CA"
     issuers = [ca for ca in signed.authorities if ca.subject == certificate.issuer]
     issuer = max(issuers, key=lambda ca: ca.not_after)
     return reason_to_renew(certificate, identity.now, ENGINE_CERTIFICATE_LIFETIME_S, issuer)

@@ -332,7 +332,9 @@ def _save_certificate(
     changes = _mark_ready(state)
     if changes:
         return change(*changes)
-    return done(f"a server has signed for {state.node} at {state.identity.addresses[0]}")
+    return done(
+        f"a server has signed the certificate of {state.node} at {state.identity.addresses[0]}"
+    )
 
 
 def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
@@ -361,7 +363,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
         )
     if request.refusal:
         return block(
-            f"the servers do not sign for this node's Engine: {request.refusal}",
+            f"the servers refuse to sign a certificate for this node's Engine: {request.refusal}",
             fix=f"compare address in {paths.SPEC} with `nodeagent consul members`, on a server",
         )
     return wait("a server to sign the certificate of the Engine's port")

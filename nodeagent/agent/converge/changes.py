@@ -554,7 +554,9 @@ def renew_lock_session(session: str, host: Host) -> None:
     Raises HostError if the session has expired, because another node may then hold the lock.
     """
     if session and not host.consul.renew_session(session):
-        raise HostError("keep", f"session {session}", "it has expired; another node may go on")
+        raise HostError(
+            "keep", f"session {session}", "it has expired; another node may hold the lock"
+        )
 
 
 def watchdog_feeder(host: Host) -> Callable[[], None]:

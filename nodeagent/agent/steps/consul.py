@@ -516,8 +516,8 @@ def check_upgrade_path(
     if target >= WRITES_NEW_RECORDS:
         if own < READS_NEW_RECORDS:
             return block(
-                f"the step from Consul {running} to {new_version} is too large: servers that still "
-                f"run {running} would panic, so this node goes on with {running}",
+                f"the upgrade from Consul {running} to {new_version} is too large: servers that "
+                f"still run {running} would panic, so this node stays on {running}",
                 fix=f"upgrade every node to {INTERMEDIATE_VERSION} first, then by at most "
                 f"{MAX_VERSION_JUMP} versions at a time",
             )
@@ -533,8 +533,8 @@ def check_upgrade_path(
     if skips_too_many_versions(own, target):
         furthest = consul_version.format_version(furthest_upgrade(own))
         return block(
-            f"the step from Consul {running} to {new_version} is too large: HashiCorp supports "
-            f"{MAX_VERSION_JUMP} versions at a time, so this node goes on with {running}",
+            f"the upgrade from Consul {running} to {new_version} is too large: HashiCorp supports "
+            f"{MAX_VERSION_JUMP} versions at a time, so this node stays on {running}",
             fix=f"upgrade every node to {furthest} first",
         )
     behind = sorted(name for name in others if skips_too_many_versions(others[name], target))
@@ -585,10 +585,10 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
     minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
     reason = f"no answer for {minutes}"
-    awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes} of that"
+    awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes}"
     grace_s = HANG_GRACE_S
     if state.hang == OUTDATED_KEYS:
-        reason = "it has read other keys than this node has now"
+        reason = "it has loaded keys that are now outdated"
         awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
         grace_s = OUTDATED_KEYS_GRACE_S
     is_ours = state.unit.is_active

@@ -197,8 +197,8 @@ def install_image_or_binary(spec: NodeSpec, state: ConsulState) -> Plan | None:
     digest = spec.consul.sha256
     if not source or not digest:
         return block(
-            "runtime binary has no program to run",
-            fix=f"give consul.archive and consul.sha256 in {paths.SPEC}",
+            "consul.runtime is binary, but no binary is specified",
+            fix=f"set consul.archive and consul.sha256 in {paths.SPEC}",
         )
     if state.binary_source == digest:
         return None

@@ -48,7 +48,7 @@ def _check_packages(files: Files) -> Plan | None:
     is_still_to_run = has_cloud_init and not files.exists(paths.CLOUD_INIT_RESULT)
     if is_apt_running or is_still_to_run:
         errors = re.findall(r"^E: .*", files.read(paths.PACKAGES_PENDING) or "", re.MULTILINE)
-        cause = f", which tries again after: {safe_line(redact(errors[0]))}" if errors else ""
+        cause = f", which is retrying after: {safe_line(redact(errors[0]))}" if errors else ""
         return wait(f"apt to install this machine's packages{cause}", poll_s=APT_POLL_S)
     return block(
         "apt has not finished installing this machine's packages",

@@ -89,7 +89,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
         record = EngineOptionsRecord.parse(state.record)
     except ValueError:
         return block(
-            f"{paths.ENGINE_RECORD} does not say which options are nodeagent's",
+            f"{paths.ENGINE_RECORD} does not record which options are nodeagent's",
             fix=f"rm {paths.ENGINE_RECORD}; the options in {paths.DAEMON_JSON} are then yours",
             code="options-record-damaged",
         )
@@ -169,7 +169,7 @@ def diff_as_found(spec: NodeSpec, state: EngineState) -> Plan:
     except ValueError:
         return done(summary)
     if isinstance(merged, Plan):
-        return done(f"{summary}; it cannot have the spec's options: {merged.blocked}")
+        return done(f"{summary}; the spec's options cannot be applied: {merged.blocked}")
     names = ", ".join(name for name, value in sorted(merged.items()) if present.get(name) != value)
     return done(f"{summary}; later: {names}" if names else summary)
 

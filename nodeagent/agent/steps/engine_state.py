@@ -379,9 +379,9 @@ def plan_network_database_reset(
     if not networks or user_networks:
         names = f" ({', '.join(user_networks)})" if user_networks else ""
         return block(
-            "the Engine's network database holds its bridge twice, and it cannot start with that "
-            "(moby issue 49291); without that file it can, but your own networks are in it, too"
-            f"{names}",
+            "the Engine's network database contains its bridge twice, and it cannot start with "
+            "that (moby issue 49291); without that file it can, but your own networks are in it, "
+            f"too{names}",
             fix=f"mv -n {db_path} /root/; systemctl restart docker; docker network create …",
             effect="restarts-engine",
         )

@@ -125,7 +125,7 @@ def observe(_spec: NodeSpec, host: Host) -> KernelState:
 def diff(spec: NodeSpec, state: KernelState) -> Plan:
     """Turn accounting on: write a drop-in for GRUB, run update-grub, and reboot, in this order."""
     if not spec.kernel.memory_accounting:
-        return done("memory accounting is as the kernel has it")
+        return done("memory accounting is left unchanged")
     if state.memory and state.swap:
         return done(f"memory and swap accounting on (cgroup {state.cgroup})")
     missing = "swap" if state.memory else "memory"
@@ -198,7 +198,7 @@ def _why_cannot_enable(state: KernelState) -> str:
     if build_options and "CONFIG_MEMCG=y" not in build_options:
         return f"kernel {state.release} is built without it"
     if state.cgroup != "v2" and "# CONFIG_MEMCG_V1 is not set" in build_options:
-        return f"kernel {state.release} has it for cgroup v2 alone"
+        return f"kernel {state.release} supports it only with cgroup v2"
     if not state.has_grub:
         return f"there is no GRUB here to start the kernel with {ACCOUNTING_PARAMETERS}"
     if not state.grub_unit.exists or state.grub_unit.active == "failed":

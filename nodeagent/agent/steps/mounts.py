@@ -33,7 +33,7 @@ from nodeagent.machine.protocols import Host
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CONTAINERD_ROOT = Path("/var/lib/containerd")  # where Engine 29 keeps images and layers
 _FIX_IF_DATA_IS_LOST = (
-    f"if that data is lost for good: rm {paths.DISKS}, and this node joins as a new one"
+    f"if that data is permanently lost: rm {paths.DISKS}, and this node joins as a new one"
 )
 
 
@@ -188,7 +188,7 @@ def _await_mount(mount: Mount) -> Plan:
     mount_point = shlex.quote(str(mount.mount_point))
     return block(
         f"the disk with this node's data is not mounted: {mount.disk} at {mount.mount_point}",
-        fix=f"systemctl start {mount_point}; if that disk is gone for good: take it out of "
+        fix=f"systemctl start {mount_point}; if that disk is permanently gone: remove it from "
         f"{mount.source_file}, and systemctl daemon-reload",
     )
 
@@ -211,9 +211,9 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
         names = ", ".join(state.containers)
         units = " ".join(state.late_mounts)
         return block(
-            "the Engine has started before the disk with its data was mounted, and has made "
+            "the Engine has started before the disk with its data was mounted, and has created "
             f"containers outside that disk: {names}",
-            fix=f"once nobody needs what is in them: systemctl restart {units}",
+            fix=f"when their contents are no longer needed: systemctl restart {units}",
             effect="restarts",
         )
     restarts = []

@@ -61,7 +61,7 @@ class ReplaceIngress:
     mtu: int
 
     def __str__(self) -> str:
-        return f"create the network ingress anew, for packets of {self.mtu} bytes"
+        return f"recreate the network ingress, for packets of {self.mtu} bytes"
 
     def apply(self, host: Host) -> None:
         host.engine.swarm_replace_ingress({DRIVER_MTU: str(self.mtu)})
@@ -116,7 +116,7 @@ def record_smallest(
     published = [(parse(service.meta.get("mtu")), node) for node, service in registered.items()]
     smallest, node = min(published, default=(DEFAULT_MTU, ""))
     if smallest < parse(entry.value):
-        reason = f"have overlay networks fit into the {smallest} bytes that {node} can send"
+        reason = f"limit overlay networks to the {smallest} bytes that {node} can send"
         yield UpdateRecord(key, str(smallest), entry.index, reason)
 
 

@@ -56,7 +56,7 @@ ALONE_GRACE_S = 60.0
 LEGACY_ACLS_GRACE_S = 60.0
 
 _FIX_FOR_WRONG_KEYS = (
-    "compare the date here and there; if it is right, bring secrets.json of a server that is in "
+    "compare the date here and there; if it is right, use secrets.json from a server that is in "
     "the cluster (to a worker: newer user-data): nodeagent install --secrets FILE"
 )
 
@@ -370,7 +370,7 @@ def _wait_for_servers(
     details = f"; not seen: {', '.join(missing)}" if missing else ""
     if state.had_quorum and server_count < spec.majority:
         details += (
-            f"; if servers are gone for good, on your computer: {laptop_command(spec.cluster)}"
+            f"; if servers are permanently lost, on your computer: {laptop_command(spec.cluster)}"
         )
     awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
     if state.is_alone:
@@ -409,10 +409,10 @@ def _handle_unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:
             "leader, which creates the token again",
         )
     return block(
-        "Consul does not know the token that this node shows: it was deleted, this machine was "
+        "Consul does not know the token that this node sends: it was deleted, this machine was "
         "renamed or off for longer than reaper.after, the servers' Consul has lost its data, or "
-        "the tokens were rotated since this node's user-data was made",
-        fix=f"rm {paths.NODE_TOKEN}, and it asks for another; if that does not help, bring newer "
+        "the tokens were rotated since this node's user-data was generated",
+        fix=f"rm {paths.NODE_TOKEN}, and it asks for another; if that does not help, use newer "
         "user-data",
     )
 

@@ -399,9 +399,9 @@ def _reason_to_issue(
     if state.certificate is None:
         return "there is none"
     if state.certificate.names != names:
-        return "the one here names another server"
+        return "the current one is for another server"
     if not state.is_signed_by_current_ca:
-        return "the one here is of another CA"
+        return "the current one is from another CA"
     return reason_to_renew(state.certificate, state.now, lifetime_s, authority)
 
 
@@ -411,7 +411,7 @@ def reason_to_renew(
     """Return, for the log, why a certificate's validity period calls for a new one; else ""."""
     validity = certificate.validity(now, lifetime_s, authority)
     if validity == "not valid yet":
-        return "the one here is not valid yet"
+        return "the current one is not valid yet"
     if validity == "due for renewal":
         return "half of the old one's lifetime is over"
     return ""
@@ -471,7 +471,7 @@ def _block_on_other_keyring(spec: NodeSpec, state: SecretsState) -> Plan:
     cluster without it.
     """
     source = "a server that is in the cluster" if spec.is_server else "newer user-data for workers"
-    install_secrets = f"bring secrets.json of {source}: nodeagent install --secrets FILE"
+    install_secrets = f"use secrets.json from {source}: nodeagent install --secrets FILE"
     if state.reaches_cluster:
         return block(
             f"the gossip key of {paths.SECRETS} is not this cluster's: Consul reaches the cluster "
@@ -501,7 +501,7 @@ def _block_on_invalid_certificate(subject: str, certificate: Certificate, now: f
     days = (now - certificate.not_after) / DAY_S
     return block(
         f"{subject} expired {days:.0f} days ago, by this machine's clock",
-        fix="date; if it is right, bring the secrets of a server that is in the cluster",
+        fix="date; if it is right, use the secrets of a server that is in the cluster",
         code="certificate-invalid",
     )
 

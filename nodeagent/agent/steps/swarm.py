@@ -118,9 +118,10 @@ def diff(spec: NodeSpec, state: SwarmState) -> Plan:
     kind = state.mode.kind
     if kind == "classic" and state.mode.classic_obstacle:
         return block(
-            "this node's Engine runs, and can be in no classic Swarm: "
+            "this node's Engine is running, but cannot join a classic Swarm: "
             f"{state.mode.classic_obstacle}",
-            fix="install a Docker Engine 20.10 that can, or give every node `swarm.mode: native`",
+            fix="install a Docker Engine 20.10 that supports it, or give every node "
+            "`swarm.mode: native`",
         )
     disagreement = _agree_on_kind(spec, state)
     if disagreement is not None:
@@ -161,7 +162,7 @@ def _block_on_other_kind(spec: NodeSpec, chosen: swarm_mode.Mode, agreed: str) -
     key = swarm_mode.cluster_mode_key(spec)
     delete_key = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
-        problem = f"Consul's key {key} says neither classic nor native"
+        problem = f"Consul's key {key} contains neither classic nor native"
         return block(problem, fix=delete_key, effect="loses-data")
     problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
     if chosen.classic_obstacle:
@@ -486,7 +487,7 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
     if not managers and spec.servers == 1:
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
-            fix=f"to begin another: nodeagent consul kv delete {keys.state}",
+            fix=f"to create a new Swarm: nodeagent consul kv delete {keys.state}",
             effect="loses-data",
         )
     if not managers:

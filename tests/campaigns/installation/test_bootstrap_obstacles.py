@@ -172,7 +172,7 @@ def test_a_failed_installation_holds_up_no_other(laptop: Laptop, machines: Machi
     server.write(SOURCES, f"deb [trusted=yes] http://{GATEWAY}:9/debian ./\n")
     with ThreadPoolExecutor(1) as pool:
         failed = pool.submit(typed, laptop, BOOTSTRAP, Exit.WAITING)
-        wait_said(laptop, f"tries again after: E: Failed to fetch http://{GATEWAY}:9/debian")
+        wait_said(laptop, f"is retrying after: E: Failed to fetch http://{GATEWAY}:9/debian")
         server.write(SOURCES, repositories.nftables_source(laptop.lab))
         said = failed.result()
     assert re.search(r"its installation has failed: could not install docker.io: E: ", said)

@@ -166,7 +166,7 @@ def test_a_deleted_token_is_named_and_one_command_replaces_it(
         "delete Consul's token for"
         in four[0].run("nodeagent", "secrets", "forget", worker.name).stdout
     )
-    message = blocked(worker, "Consul does not know the token that this node shows")
+    message = blocked(worker, "Consul does not know the token that this node sends")
     assert f"rm {NODE_TOKEN}" in message
     assert worker.read(NODE_TOKEN) == own
     worker.sh(f"rm {NODE_TOKEN}; systemctl restart nodeagent")

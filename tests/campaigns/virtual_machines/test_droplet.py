@@ -177,7 +177,7 @@ def test_a_kernel_that_cannot_account_is_told_and_not_rebooted(
         said = kernel_message(wait_ready(droplet))
         assert said == (
             "memory accounting is off (cgroup hybrid) and cannot be turned on: "
-            f"kernel {droplet.sh('uname -r')} has it for cgroup v2 alone"
+            f"kernel {droplet.sh('uname -r')} supports it only with cgroup v2"
         )
         assert droplet.boots == 1
     finally:

@@ -89,7 +89,7 @@ def recorded(state: BootState, text: str | None) -> BootState:
         ),
         pytest.param(
             replace(COPY, machine=replace(COPY.machine, machine_id="")),
-            ["done this machine has no name yet"],
+            ["done this machine has no machine-id yet"],
             id="image-without-machine-id",
         ),
     ],

@@ -155,7 +155,7 @@ def test_a_fresh_machine_gets_everything() -> None:
         "enable nodeagent-identity.service",
         "enable nodeagent.service",
         "have systemd read its units again",
-        "start nodeagent.service, or restart it if it runs",
+        "start nodeagent.service, or restart it if it is running",
         "remove /run/nodeagent/install-pending",
     ]
     assert node.files.texts[paths.SPEC] == SPEC
@@ -206,7 +206,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "write /run/nodeagent/install-pending",
                 "write /var/lib/nodeagent/originals/node.yaml.e755712c",
                 "write /etc/nodeagent/node.yaml",
-                "start nodeagent.service, or restart it if it runs",
+                "start nodeagent.service, or restart it if it is running",
                 "remove /run/nodeagent/install-pending",
             ],
             id="another-spec-keeps-the-old-one",
@@ -224,7 +224,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "write /run/nodeagent/install-pending",
                 "write /var/lib/nodeagent/originals/secrets.json.cba06b57",
                 "write /etc/nodeagent/secrets.json",
-                "start nodeagent.service, or restart it if it runs",
+                "start nodeagent.service, or restart it if it is running",
                 "remove /run/nodeagent/install-pending",
             ],
             id="other-secrets-keep-the-old-ones",
@@ -237,7 +237,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "copy the program to /opt/nodeagent/lib/9-1/site-packages",
                 "write /opt/nodeagent/nodeagent",
                 "have systemd read its units again",
-                "start nodeagent.service, or restart it if it runs",
+                "start nodeagent.service, or restart it if it is running",
                 "remove /run/nodeagent/install-pending",
             ],
             id="a-release-in-place-of-a-venv",
@@ -249,7 +249,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "write /run/nodeagent/install-pending",
                 "write /opt/nodeagent/nodeagent",
                 "have systemd read its units again",
-                "start nodeagent.service, or restart it if it runs",
+                "start nodeagent.service, or restart it if it is running",
                 "remove /run/nodeagent/install-pending",
             ],
             id="an-upgrade",
@@ -258,7 +258,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
         pytest.param(
             [{"spec": SPEC, "start": False}],
             {},
-            ["start nodeagent.service, or restart it if it runs"],
+            ["start nodeagent.service, or restart it if it is running"],
             id="installed-but-never-started",
         ),
     ],
@@ -306,7 +306,7 @@ def test_an_image_is_made_without_a_service_manager() -> None:
     assert not node.files.exists(PENDING_MARKER)
     node.is_booted = True
     assert run(node, SPEC)[-2:] == [
-        "start nodeagent.service, or restart it if it runs",
+        "start nodeagent.service, or restart it if it is running",
         "remove /run/nodeagent/install-pending",
     ]
 
@@ -488,8 +488,12 @@ def test_nothing_says_whose_secrets_they_are(installation: Installation) -> None
 
 
 def test_a_secured_spec_goes_without_secrets_that_come_later(installation: Installation) -> None:
-    assert "start nodeagent.service, or restart it if it runs" in installation.install(SECURED)
-    assert "start nodeagent.service, or restart it if it runs" in installation.install(None, SERVER)
+    assert "start nodeagent.service, or restart it if it is running" in installation.install(
+        SECURED
+    )
+    assert "start nodeagent.service, or restart it if it is running" in installation.install(
+        None, SERVER
+    )
     assert installation.install(SECURED) == []
     assert installation.installed == SERVER.reveal()
 

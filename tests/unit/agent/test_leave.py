@@ -166,7 +166,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
         ),
         pytest.param(
             replace(WAS_WORKER, entries=None),
-            ["block the servers do not know this node's token any more, so it cannot ask them "
+            ["block the servers no longer know this node's token, so it cannot ask them "
              "for anything",
              "fix on a server: docker node update --availability drain worker21; then here: "
              "nodeagent leave --without-quorum"], id="token-deleted-by-hand",

@@ -57,7 +57,7 @@ from tests.unit.variants import full
         pytest.param(
             replace(BASE, server_data_directories=("/var/lib/nodeagent/cold",)),
             ["block /var/lib/nodeagent/cold may hold the cluster's keys, which a worker may not "
-             "have", "fix move that to another machine, or remove it"], id="kept-a-cold-copy",
+             "have", "fix move that data to another machine, or remove it"], id="kept-a-cold-copy",
         ),
         pytest.param(
             BASE, ["do deregister service nodeagent:nodeagent from Consul"], id="then-its-services"
@@ -101,9 +101,9 @@ def test_server_becomes_worker(state: DepartureState, plan: list[str]) -> None:
         pytest.param(
             replace(WAS_WORKER,
                     secrets_problem="/etc/nodeagent/secrets.json: holds a worker's secrets"),
-            ["block this worker is to be a server: /etc/nodeagent/secrets.json: holds a worker's "
-             "secrets",
-             "fix bring a server's secrets.json: nodeagent install --spec "
+            ["block this worker cannot become a server yet: /etc/nodeagent/secrets.json: holds a "
+             "worker's secrets",
+             "fix install a server's secrets.json: nodeagent install --spec "
              "/etc/nodeagent/node.yaml --secrets FILE; or go back to role: worker"], id="no-key",
         ),
         pytest.param(

@@ -224,7 +224,7 @@ def test_an_engine_upgraded_beyond_classic_swarm_starts_all_the_same(
         for _ in range(3):
             result = cycle(machine)
         assert result.message.startswith(
-            "blocked at swarm: this node's Engine runs, and can be in no classic Swarm: "
+            "blocked at swarm: this node's Engine is running, but cannot join a classic Swarm: "
         )
         assert machine.engine_is_up
         options = json.loads(machine.engine.runs_with or "")

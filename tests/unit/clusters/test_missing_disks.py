@@ -144,8 +144,8 @@ def test_an_engine_that_has_containers_outside_its_data_disk_is_left_to_its_owne
     message = cycle(worker).message
     assert message == (
         "blocked at identity: the Engine has started before the disk with its data was mounted, "
-        "and has made containers outside that disk: db; once nobody needs what is in them: "
-        "systemctl "
+        "and has created containers outside that disk: db; when their contents are no longer "
+        "needed: systemctl "
         "restart docker.service"
     )
     assert worker.systemd.restarts == restarts
@@ -170,8 +170,8 @@ def test_a_disk_that_was_replaced_by_an_empty_one_blocks_until_the_owner_accepts
     assert cycle(worker).message == (
         "blocked at identity: this node's data was on UUID=1234; now UUID=5678 is mounted at "
         "/var/lib/docker, and has none of it; mount UUID=1234 there, and restart docker.service; "
-        "if that data is lost for good: rm /etc/nodeagent/disks.json, and this node joins as a new "
-        "one"
+        "if that data is permanently lost: rm /etc/nodeagent/disks.json, and this node joins as "
+        "a new one"
     )
     worker.files.remove(paths.DISKS)
     converge(world)

@@ -336,7 +336,7 @@ REASONS = {
     "ENGINE_RECORD": "it is damaged, and the options themselves stay in daemon.json",
     "_published_secrets_key": "the server's own file has the same",
     "nodeagent consul kv delete {key}": "the key is garbage, or the text before it say when",
-    "to begin another": "the Swarm of that key has no node any more",
+    "to create a new Swarm": "the Swarm of that key has no node any more",
     "CONSUL_UNIT}": "the Consul of the other consul.runtime, which the spec has given up",
     "{SYSTEM_DOCKER_COMMAND} rm -f": "the same, as a container: its data is on the disk",
 }

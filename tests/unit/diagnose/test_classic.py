@@ -74,7 +74,7 @@ def test_a_closed_port_is_named() -> None:
 def test_a_certificate_for_another_address_is_named() -> None:
     machine = converged()
     machine.files.write(paths.ENGINE_CERTIFICATE, signed(machine, address="10.10.0.99"), 0o600)
-    assert_named(verdict_of(machine), "eng.port", "names another node")
+    assert_named(verdict_of(machine), "eng.port", "is for another node")
 
 
 @pytest.mark.parametrize("flags", [(), ("-H", "unix:///run/docker.sock")], ids=["none", "other"])

@@ -227,7 +227,7 @@ FAULTS = (
         "consul-certificate-other-ca",
         certificate(begins_days_ago=1, lifetime_days=30),
         "consul.tls",
-        "is of another CA",
+        "is from another CA",
     ),
     Fault(
         "consul-certificate-empty",

@@ -310,23 +310,28 @@ def closed(active: str) -> list[str]:
         pytest.param(at(500 * DAY), RENEW, id="it-ended-while-the-machine-was-off"),
         pytest.param(
             at(-2 * HOUR),
-            [*BEGIN, issue("the one here is not valid yet")],
+            [*BEGIN, issue("the current one is not valid yet")],
             id="the-clock-was-ahead",
         ),
         pytest.param(
             moved,
-            [*BEGIN, issue("the one here names another node", address="10.10.0.99"), STOP, SOCKET],
+            [
+                *BEGIN,
+                issue("the current one is for another node", address="10.10.0.99"),
+                STOP,
+                SOCKET,
+            ],
             id="another-address",
         ),
         pytest.param(
             renamed,
-            [*BEGIN, ENVIRONMENT, issue("the one here names another node", "other")],
+            [*BEGIN, ENVIRONMENT, issue("the current one is for another node", "other")],
             id="another-name-and-so-another-token",
         ),
         pytest.param(with_secrets(SPREAD), [*BEGIN, CA], id="a-new-ca-is-known"),
         pytest.param(
             with_secrets(SWITCHED),
-            [*BEGIN, CA, issue("the one here is of another CA")],
+            [*BEGIN, CA, issue("the current one is from another CA")],
             id="a-new-ca-is-used",
         ),
         pytest.param(

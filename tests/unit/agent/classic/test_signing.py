@@ -579,7 +579,7 @@ ASK = "do ask the servers for the certificate of the Engine's port"
 WAIT = "wait a server to sign the certificate of the Engine's port"
 TAKE = "do write /var/lib/nodeagent/engine-signed.pem"
 READY = "do write /run/nodeagent/engine-store-ready"
-SIGNED = "done a server has signed for worker21 at 10.10.0.21"
+SIGNED = "done a server has signed the certificate of worker21 at 10.10.0.21"
 
 
 def key(reason: str) -> str:
@@ -683,7 +683,8 @@ def answered_for_another_key(world: World) -> None:
         pytest.param(
             alter(certificate="", refusal="worker21 is at x"),
             [
-                "block the servers do not sign for this node's Engine: worker21 is at x",
+                "block the servers refuse to sign a certificate for this node's Engine: worker21 "
+                "is at x",
                 "fix compare address in /etc/nodeagent/node.yaml with `nodeagent consul "
                 "members`, on a server",
             ],
@@ -697,7 +698,9 @@ def answered_for_another_key(world: World) -> None:
         ),
         pytest.param(without(paths.ENGINE_SIGNED), [TAKE], id="the-answer-was-removed"),
         pytest.param(without(paths.CLUSTER_STORE_READY), [READY], id="after-a-boot"),
-        pytest.param(moved, [key("the one here names another node")], id="it-has-another-address"),
+        pytest.param(
+            moved, [key("the current one is for another node")], id="it-has-another-address"
+        ),
         pytest.param(moved_with_a_new_key, [ASK], id="killed-after-the-new-key"),
         pytest.param(
             with_another_ca, [key("the cluster's CA is being changed")], id="another-ca-is-known"

@@ -309,7 +309,7 @@ def test_a_worker_made_from_old_user_data_learns_why_it_is_not_admitted() -> Non
     for _ in range(10):
         cycle = run_cycle(late.spec, late.host, STEPS, lambda _: None)
     assert cycle.is_blocked
-    assert "the tokens were rotated since this node's user-data was made" in cycle.message
+    assert "the tokens were rotated since this node's user-data was generated" in cycle.message
 
 
 def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_out() -> None:

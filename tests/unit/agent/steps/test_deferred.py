@@ -73,4 +73,4 @@ def test_the_wait_names_the_error_after_which_apt_tries_again() -> None:
     machine.files.held.add(PENDING)
     step = after_packages(Step("engine", (), half_there, lambda _, state: done(state)))
     plan = step.diff(machine.spec, step.observe(machine.spec, machine.host))
-    assert plan_lines(plan) == [f"{WAITS}, which tries again after: E: Failed to fetch"]
+    assert plan_lines(plan) == [f"{WAITS}, which is retrying after: E: Failed to fetch"]

@@ -77,7 +77,7 @@ CANNOT_V1 = CANNOT.replace("v2", "v1")
 NO_SWAP = "done swap accounting is off (cgroup v2) and cannot be turned on: "
 TRIED = f"{CANNOT}still off after the one reboot for it (recorded in {paths.KERNEL_REBOOT})"
 LEFT_TO_YOU = "done memory accounting is off (cgroup v2) until the next reboot, which the spec "
-V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
+V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 supports it only with cgroup v2"
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
             id="on-after-our-reboot",
         ),
         # not asked for
-        pytest.param(OFF, GONE, ["done memory accounting is as the kernel has it"], id="not-asked"),
+        pytest.param(OFF, GONE, ["done memory accounting is left unchanged"], id="not-asked"),
         # off, and can be turned on
         pytest.param(SPEC, GONE, WRITE, id="disabled-by-the-command-line"),
         pytest.param(SPEC, replace(GONE, drop_in="GRUB_X=1\n"), WRITE, id="older-drop-in"),
@@ -497,7 +497,7 @@ TRIED_MESSAGE = TRIED.removeprefix("done ")
             lambda: Droplet(never_on, "v1"),
             0,
             "memory accounting is off (cgroup v1) and cannot be turned on: "
-            "kernel 6.12.107+deb13 has it for cgroup v2 alone",
+            "kernel 6.12.107+deb13 supports it only with cgroup v2",
             id="kernel-that-cannot",
         ),
     ],

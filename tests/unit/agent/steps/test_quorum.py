@@ -103,11 +103,12 @@ def alone_at(now_s: float) -> GracePeriod:
             make_spec("worker"),
             replace(LED, is_token_known=False),
             [
-                "block Consul does not know the token that this node shows: it was deleted, this "
+                "block Consul does not know the token that this node sends: it was deleted, this "
                 "machine was renamed or off for longer than reaper.after, the servers' Consul has "
-                "lost its data, or the tokens were rotated since this node's user-data was made",
+                "lost its data, or the tokens were rotated since this node's user-data was "
+                "generated",
                 "fix rm /var/lib/nodeagent/node-token.json, and it asks for another; if that does "
-                "not help, bring newer user-data",
+                "not help, use newer user-data",
             ],
             id="a-worker-whose-token-was-deleted",
         ),
@@ -116,7 +117,7 @@ def alone_at(now_s: float) -> GracePeriod:
             replace(ALONE, key_problem="10.10.0.12 cannot decrypt this node's gossip"),
             [
                 "block 10.10.0.12 cannot decrypt this node's gossip",
-                "fix compare the date here and there; if it is right, bring secrets.json of a "
+                "fix compare the date here and there; if it is right, use secrets.json from a "
                 "server that is in the cluster (to a worker: newer user-data): nodeagent install "
                 "--secrets FILE",
             ],

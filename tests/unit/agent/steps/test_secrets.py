@@ -320,18 +320,18 @@ KEYRING = (
             [
                 "block the cluster's CA certificate in /etc/nodeagent/secrets.json expired 3 days "
                 "ago, by this machine's clock",
-                "fix date; if it is right, bring the secrets of a server that is in the cluster",
+                "fix date; if it is right, use the secrets of a server that is in the cluster",
             ],
             id="the-ca-has-ended",
         ),
         pytest.param(
             renamed,
-            [PENDING, issue("the one here names another server", "server12")],
+            [PENDING, issue("the current one is for another server", "server12")],
             id="the-machine-has-another-name-now",
         ),
         pytest.param(
             with_secrets(OTHER_CA),
-            [PENDING, CA, issue("the one here is of another CA"), TOKENS],
+            [PENDING, CA, issue("the current one is from another CA"), TOKENS],
             id="another-ca-is-in-use",
         ),
         pytest.param(
@@ -388,7 +388,7 @@ KEYRING = (
             with_keyring(gossip(NEW)),
             [
                 KEYRING,
-                "fix bring secrets.json of a server that is in the cluster: nodeagent install "
+                "fix use secrets.json from a server that is in the cluster: nodeagent install "
                 "--secrets FILE; if this stays, the key was rotated while this node was away: "
                 "systemctl stop nodeagent.service nodeagent-consul.service && "
                 f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.old && "
@@ -584,7 +584,7 @@ def test_a_clock_that_was_ahead_is_set_right() -> None:
     machine.clock.t += 3 * DAY
     converge(machine)
     machine.clock.t -= 3 * DAY
-    assert plan(machine) == [PENDING, issue("the one here is not valid yet")]
+    assert plan(machine) == [PENDING, issue("the current one is not valid yet")]
     assert converge(machine) == ["done certificate valid for 90 more days"]
 
 

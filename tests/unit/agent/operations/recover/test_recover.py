@@ -132,7 +132,7 @@ def test_recover_keeps_one_of_three_servers_and_two_new_ones_join() -> None:
         "waiting at quorum for Consul's quorum: 1 of 3 servers are alive; not seen: 10.10.0.12, "
         "10.10.0.13"
     )
-    advice = "if servers are gone for good, on your computer: nodeagent recover demo"
+    advice = "if servers are permanently lost, on your computer: nodeagent recover demo"
     assert cycles(survivor) == [f"{waiting}; {advice}"]
     lines = run(survivor, asked(*BOTH))
     assert_recovered(world)

@@ -17,8 +17,8 @@ from tests.unit.expect import plan_lines
 from tests.unit.fakes import make_spec
 
 REFUSED = [
-    "block the step from Consul 1.8.7 to 1.20 is too large: servers that still run 1.8.7 would "
-    "panic, so this node goes on with 1.8.7",
+    "block the upgrade from Consul 1.8.7 to 1.20 is too large: servers that still run 1.8.7 would "
+    "panic, so this node stays on 1.8.7",
     "fix upgrade every node to 1.10.12 first, then by at most 2 versions at a time",
 ]
 WAITS = ["wait server12 to run Consul 1.10.12: older servers would panic in a cluster with 1.20"]
@@ -107,7 +107,7 @@ def test_a_server_takes_two_versions_at_most(own: str, target: str, first: str |
     state = running(own, own)
     plan = plan_lines(consul.diff(requesting(f"hashicorp/consul:{target}"), state))
     if first is not None:
-        assert plan[0].startswith(f"block the step from Consul {own} to {target} is too large")
+        assert plan[0].startswith(f"block the upgrade from Consul {own} to {target} is too large")
         assert plan[1] == f"fix upgrade every node to {first} first"
         plan = plan_lines(consul.diff(requesting(f"hashicorp/consul:{first}"), state))
     assert plan == [f"do pull image hashicorp/consul:{first or target}"]

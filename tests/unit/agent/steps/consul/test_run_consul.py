@@ -319,8 +319,8 @@ RECORD_SOURCE = "do record the version of Consul's program"
         pytest.param(BINARY, HAS, ["done Consul 1.21.0 at 10.10.0.11"], id="all-right"),
         pytest.param(
             make_spec(consul="{runtime: binary}"), replace(STOPPED, binary_source=None),
-            ["block runtime binary has no program to run",
-             "fix give consul.archive and consul.sha256 in /etc/nodeagent/node.yaml"],
+            ["block consul.runtime is binary, but no binary is specified",
+             "fix set consul.archive and consul.sha256 in /etc/nodeagent/node.yaml"],
             id="no-program-given",
         ),
         pytest.param(
@@ -551,7 +551,7 @@ def test_consul_is_not_restarted_by_a_second_cycle() -> None:
 
 HUNG = "/run/nodeagent/consul-hung"
 SINCE = f"1000.000 {SYSTEM_ENGINE}"
-WAITS = "answer: it hangs, and is restarted after 3 minutes of that"
+WAITS = "answer: it hangs, and is restarted after 3 minutes"
 SHORTLY, LONG = 1000 + HANG_GRACE_S - 1, 1000 + HANG_GRACE_S
 
 
@@ -592,8 +592,7 @@ def grace(marker_text: str, now_s: float = 0.0) -> GracePeriod:
         ),
         pytest.param(
             replace(DEAD, hang=OUTDATED_KEYS, hang_grace=grace(f"1000.000 {OUTDATED_KEYS}", 1019)),
-            ["wait Consul's restart after 20 seconds: it has read other keys than this node has "
-             "now"],
+            ["wait Consul's restart after 20 seconds: it has loaded keys that are now outdated"],
             id="other-keys-for-a-while",
         ),
         pytest.param(

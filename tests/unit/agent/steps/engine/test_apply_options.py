@@ -425,7 +425,7 @@ def started(state: EngineState) -> EngineState:
         ),
         pytest.param(
             replace(RIGHT, record="{"),
-            ["block /var/lib/nodeagent/engine-options.json does not say which options are "
+            ["block /var/lib/nodeagent/engine-options.json does not record which options are "
              "nodeagent's",
              "fix rm /var/lib/nodeagent/engine-options.json; "
              "the options in /etc/docker/daemon.json are then yours"],
@@ -433,7 +433,7 @@ def started(state: EngineState) -> EngineState:
         ),
         pytest.param(
             replace(RIGHT, record='{"options": ["log-driver"]}'),
-            ["block /var/lib/nodeagent/engine-options.json does not say which options are "
+            ["block /var/lib/nodeagent/engine-options.json does not record which options are "
              "nodeagent's",
              "fix rm /var/lib/nodeagent/engine-options.json; "
              "the options in /etc/docker/daemon.json are then yours"],
@@ -990,7 +990,7 @@ def test_a_database_with_the_owners_networks_is_left_alone() -> None:
         networks=("bridge", "host", "none", "shop_front"),
     )
     [reason, fix] = plan_lines(engine.diff(DEFAULT, state))
-    assert reason.startswith("block the Engine's network database holds its bridge twice")
+    assert reason.startswith("block the Engine's network database contains its bridge twice")
     assert "shop_front" in reason
     assert fix.startswith("fix mv -n /var/lib/docker/network/files/local-kv.db /root/")
 

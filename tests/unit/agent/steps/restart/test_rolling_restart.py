@@ -148,7 +148,7 @@ def test_a_lock_that_is_lost_before_the_change_forbids_it(change: Change) -> Non
     converge(world)
     machine = world.machines["server11"]
     before = (machine.systemd.restarts, machine.systemd.reboots)
-    with pytest.raises(HostError, match="another node may go on"):
+    with pytest.raises(HostError, match="another node may hold the lock"):
         change.apply(machine.host)
     assert (machine.systemd.restarts, machine.systemd.reboots) == before
 

@@ -289,7 +289,7 @@ def without(state: NativeState, key: str) -> NativeState:
         pytest.param(
             make_spec(servers=1), replace(PUBLISHED, managers={"10.10.0.11:2377": True}),
             ["block Swarm swarm-cluster is gone: its one manager, this machine, has left it",
-             "fix to begin another: nodeagent consul kv delete nodeagent/demo/swarm/state"],
+             "fix to create a new Swarm: nodeagent consul kv delete nodeagent/demo/swarm/state"],
             id="the-only-manager-was-made-to-leave",
         ),
         pytest.param(

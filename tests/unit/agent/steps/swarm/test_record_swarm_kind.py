@@ -113,15 +113,16 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
         ),
         pytest.param(
             SERVER, state("classic", "both"),
-            [f"block Consul's key {KEY} says neither classic nor native",
+            [f"block Consul's key {KEY} contains neither classic nor native",
              f"fix nodeagent consul kv delete {KEY}"],
             id="a-key-that-is-not-ours",
         ),
         *(
             pytest.param(
                 SPECS["server", "classic"], state("classic", agreed, recorded, NO_CONSUL),
-                [f"block this node's Engine runs, and can be in no classic Swarm: {NO_CONSUL}",
-                 "fix install a Docker Engine 20.10 that can, or give every node "
+                ["block this node's Engine is running, but cannot join a classic Swarm: "
+                 f"{NO_CONSUL}",
+                 "fix install a Docker Engine 20.10 that supports it, or give every node "
                  "`swarm.mode: native`"],
                 id=f"cannot-and-the-cluster-has-{agreed}-and-it-was-{recorded or 'nothing'}",
             )
@@ -184,7 +185,8 @@ def test_an_engine_without_consul_runs_with_its_options_all_the_same() -> None:
         )
     }
     assert cycle.message.startswith(
-        f"blocked at swarm: this node's Engine runs, and can be in no classic Swarm: {NO_CONSUL}; "
+        "blocked at swarm: this node's Engine is running, but cannot join a classic Swarm: "
+        f"{NO_CONSUL}; "
     )
     assert KEY not in world.kv, "others may not take from it what the cluster has"
     assert '"max-size": "10m"' in (machine.engine.runs_with or "")
