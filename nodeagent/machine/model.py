@@ -64,7 +64,7 @@ class Unit:
 
 
 @frozen_dataclass
-class Mount:
+class DiskMount:
     """A mount point that is mounted or is configured to be, according to its systemd unit."""
 
     mount_point: Path

@@ -44,11 +44,11 @@ from nodeagent.machine.docker.protocols import (
 )
 from nodeagent.machine.model import (
     Callback,
+    DiskMount,
     Droplet,
     FileStatus,
     Interface,
     Listener,
-    Mount,
     Rule,
     Unit,
 )
@@ -199,7 +199,7 @@ class Systemd(Protocol):
     def show_units(self, *names: str) -> Mapping[str, Unit]:
         """Describe several units with one call of systemctl."""
 
-    def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
+    def mounts(self, *paths: Path) -> Mapping[Path, tuple[DiskMount, ...]]:
         """Describe the mounts at or above each path, including configured ones that are missing.
 
         The outermost comes first, and the root is left out. Lines of fstab(5) are included, because

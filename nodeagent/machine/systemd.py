@@ -26,7 +26,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, without_tokens
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
-from nodeagent.machine.model import CommandWord, Mount, Unit
+from nodeagent.machine.model import CommandWord, DiskMount, Unit
 from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
@@ -42,7 +42,7 @@ MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 
 _UNIT_CACHE: MtimeCache[str] = MtimeCache()  # what `systemctl show` prints of each
-_MOUNT_CACHE: MtimeCache[tuple[Mount, ...]] = MtimeCache()
+_MOUNT_CACHE: MtimeCache[tuple[DiskMount, ...]] = MtimeCache()
 
 
 class _MountTable:
@@ -131,7 +131,7 @@ class SystemdManager:
             raise HostError("inspect", names[0], cause)
         return dict(zip(names, paragraphs, strict=True))
 
-    def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
+    def mounts(self, *paths: Path) -> Mapping[Path, tuple[DiskMount, ...]]:
         """The result is cached until something is mounted or unmounted, or systemd reloads."""
         directories = {path: possible_mount_points(path) for path in paths}
         all_directories = tuple(sorted(set(itertools.chain(*directories.values()))))
@@ -310,12 +310,12 @@ def _is_unit_stable(output: str) -> bool:
     return re.search(r"^ActiveState=(active|inactive|failed)$", output, re.M) is not None
 
 
-def _query_mounts(directories: Sequence[Path]) -> tuple[Mount, ...]:
+def _query_mounts(directories: Sequence[Path]) -> tuple[DiskMount, ...]:
     output = run(*show_mounts_command(directories))
     return parse_mounts(directories, output)
 
 
-def _are_mounts_stable(mounts: Iterable[Mount]) -> bool:
+def _are_mounts_stable(mounts: Iterable[DiskMount]) -> bool:
     return not any(mount.is_pending for mount in mounts)
 
 
@@ -549,7 +549,7 @@ def show_mounts_command(directories: Sequence[Path]) -> Sequence[str]:
     return ("systemctl", "show", "--property", shown_properties, "--", *map(str, directories))
 
 
-def parse_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
+def parse_mounts(directories: Sequence[Path], output: str) -> tuple[DiskMount, ...]:
     """Return the actual and the configured mounts in the output of `show_mounts_command`."""
     units = parse_show(output)
     if len(units) != len(directories):
@@ -564,7 +564,7 @@ def parse_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
     return tuple(mounts)
 
 
-def _is_bound_to_itself(mount: Mount) -> bool:
+def _is_bound_to_itself(mount: DiskMount) -> bool:
     """Whether a program has bind-mounted a directory on itself, which changes none of its files.
 
     The Engine does that with its data-root if / is not a shared mount, as in some containers (moby
@@ -578,14 +578,14 @@ def _is_bound_to_itself(mount: Mount) -> bool:
         return False
 
 
-def _parse_mount(directory: Path, values: Mapping[str, str]) -> Mount:
+def _parse_mount(directory: Path, values: Mapping[str, str]) -> DiskMount:
     is_mounted = values["ActiveState"] in ("active", "reloading")
     disk = values["What"]
     if is_mounted:
         disk = _file_system_uuid(directory) or disk
     since_us = int(values["ActiveEnterTimestampMonotonic"] or 0)
     file = values["SourcePath"] or values["FragmentPath"]
-    return Mount(
+    return DiskMount(
         directory,
         disk,
         source_file="" if file == MOUNTINFO else file,

@@ -19,7 +19,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd import NETWORK_DB
-from nodeagent.machine.model import EngineInfo, LogSettings, Mount, Unit
+from nodeagent.machine.model import DiskMount, EngineInfo, LogSettings, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
@@ -101,7 +101,7 @@ class StorageState:
 
     is_data_root_empty: bool = False
     has_volumes: bool = False
-    new_root_mounts: tuple[Mount, ...] = ()  # at or above the spec's data-root
+    new_root_mounts: tuple[DiskMount, ...] = ()  # at or above the spec's data-root
     new_root_has_swarm: bool = False
 
 

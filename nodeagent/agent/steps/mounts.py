@@ -27,7 +27,7 @@ from nodeagent.agent.converge.plan import Plan, block, change, wait
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Mount
+from nodeagent.machine.model import DiskMount
 from nodeagent.machine.protocols import Host
 
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
@@ -42,21 +42,21 @@ class DataDisk:
     """The disk that a directory was on when this node was last healthy."""
 
     mount_point: Annotated[str, json_records.Key("place")]
-    disk: str  # the device or file system, named as in `Mount`
+    disk: str  # the device or file system, named as in `DiskMount`
 
 
 @frozen_dataclass
 class DisksState:
     """The directories in which this node keeps its data, and what is known of their disks."""
 
-    mounts: Mapping[Path, Sequence[Mount]] = field(default_factory=dict)  # by directory
+    mounts: Mapping[Path, Sequence[DiskMount]] = field(default_factory=dict)  # by directory
     recorded: Mapping[Path, DataDisk] = field(default_factory=dict)  # by directory
     has_identity: bool = True
     has_consul_data: bool = True
     has_swarm_state: bool = True  # the Engine's data shows that it is in a Swarm
     has_containers: bool = True
     # By unit, the disk that was mounted over the unit's files after it had started:
-    late_mounts: Mapping[str, Mount] = field(default_factory=dict)
+    late_mounts: Mapping[str, DiskMount] = field(default_factory=dict)
     containers: Sequence[str] = ()  # the Engine's containers, if it is one of those units
 
     def is_disk_missing(self, directory: Path) -> bool:
@@ -116,7 +116,7 @@ def _with_late_mounts(
     not find.
     """
 
-    def late_mount(unit_name: str) -> Mount | None:
+    def late_mount(unit_name: str) -> DiskMount | None:
         mounted = [each for each in state.mounts[directories_by_unit[unit_name]] if each.is_mounted]
         if not mounted:
             return None
@@ -179,7 +179,7 @@ def check_missing_disks(state: DisksState) -> Plan | None:
     return None
 
 
-def _await_mount(mount: Mount) -> Plan:
+def _await_mount(mount: DiskMount) -> Plan:
     """Wait or block for a mount that is configured for systemd, but not mounted."""
     if mount.is_pending:
         return wait(
@@ -242,7 +242,7 @@ def update_record(state: DisksState) -> Plan | None:
     return change(WriteFile(paths.DISKS, f"{text}\n", 0o600))
 
 
-def _innermost_disk(mounts: Sequence[Mount]) -> DataDisk | None:
+def _innermost_disk(mounts: Sequence[DiskMount]) -> DataDisk | None:
     """Return the disk that a directory is on; None for the root file system."""
     mounted = [mount for mount in mounts if mount.is_mounted]
     if not mounted:

@@ -10,7 +10,7 @@ import pytest
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
-from nodeagent.machine.model import LogSettings, Mount, Unit
+from nodeagent.machine.model import DiskMount, LogSettings, Unit
 from tests.unit.clusters.classic import (
     assert_one_classic_swarm,
     converge_classic,
@@ -35,11 +35,11 @@ class DataDisk:
 
     def __init__(self, machine: Machine, mount_point: Path, file: str = FSTAB) -> None:
         self.machine = machine
-        self.mount = Mount(mount_point, "UUID=1234", file)
+        self.mount = DiskMount(mount_point, "UUID=1234", file)
         self.hidden: dict[Path, str] = {}
         self._show(self.mount)
 
-    def _show(self, *mounts: Mount) -> None:
+    def _show(self, *mounts: DiskMount) -> None:
         self.machine.systemd.disks = mounts
 
     def _swap(self) -> None:
@@ -186,7 +186,7 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
     """`blocked` would end a bootstrap; the disk of a cloud comes a minute late."""
     world = cluster()
     worker = world.machines["worker21"]
-    late = Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_pending=True)
+    late = DiskMount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_pending=True)
     worker.systemd.disks = (late,)
     for _ in range(3):
         messages = [cycle(machine).message for machine in world.machines.values()]
@@ -195,7 +195,7 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
         "belongs"
     )
     worker.clock.t += 1
-    worker.systemd.disks = (Mount(ENGINE_DATA, "/dev/sdb", FSTAB, mounted_at_s=worker.clock.t),)
+    worker.systemd.disks = (DiskMount(ENGINE_DATA, "/dev/sdb", FSTAB, mounted_at_s=worker.clock.t),)
     restarts = worker.systemd.restarts
     converge(world)
     assert worker.systemd.restarts > restarts, "the Engine has started before its disk was there"
@@ -207,7 +207,7 @@ def test_a_node_of_an_older_release_that_has_its_data_is_not_held_up() -> None:
     world = ready_cluster()
     worker = world.machines["worker21"]
     worker.files.remove(paths.DISKS)
-    worker.systemd.disks = (Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False),)
+    worker.systemd.disks = (DiskMount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False),)
     worker.lose_power()
     worker.boot()
     converge(world)
@@ -272,7 +272,7 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     worker = world.machines["worker21"]
     worker.systemd.units[paths.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
-    late = Mount(mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1)
+    late = DiskMount(mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1)
     worker.systemd.disks = (late,)
     assert mounts.observe(worker.host).late_mounts == {}
 

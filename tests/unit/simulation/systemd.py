@@ -19,7 +19,7 @@ from nodeagent.agent.features.updates.job import UpdateJob
 from nodeagent.agent.steps import dns, guard
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import Mount, Rule, Unit
+from nodeagent.machine.model import DiskMount, Rule, Unit
 from tests.unit.simulation.certificates import PKI, is_trusted
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class FakeSystemd:
         self.failing_commands: dict[str, str] = {}  # the program of a command: its error
         self.executed: list[tuple[str, ...]] = []  # commands given to `execute`
         self.notifications: list[dict[str, str]] = []  # what the agent has sent by sd_notify
-        self.disks: tuple[Mount, ...] = ()  # mounted, or to be; outermost first
+        self.disks: tuple[DiskMount, ...] = ()  # mounted, or to be; outermost first
         self.restarts = 0  # of all units but systemd-resolved
         self.reboots = 0
         self.reloads = 0  # of single units
@@ -76,7 +76,7 @@ class FakeSystemd:
     def show_units(self, *names: str) -> Mapping[str, Unit]:
         return {name: self.unit(name) for name in names}
 
-    def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
+    def mounts(self, *paths: Path) -> Mapping[Path, tuple[DiskMount, ...]]:
         return {
             path: tuple(disk for disk in self.disks if path.is_relative_to(disk.mount_point))
             for path in paths

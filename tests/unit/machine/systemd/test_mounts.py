@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.machine import systemd
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.model import Mount
+from nodeagent.machine.model import DiskMount
 from nodeagent.machine.systemd import SystemdManager
 
 FROM_FSTAB = """\
@@ -45,7 +45,7 @@ def shown(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return paragraphs
 
 
-def mounts(path: Path) -> tuple[Mount, ...]:
+def mounts(path: Path) -> tuple[DiskMount, ...]:
     return SystemdManager([Path("/nonexistent")]).mounts(path)[path]
 
 
@@ -55,8 +55,10 @@ def test_a_disk_that_is_missing_and_one_that_systemd_waits_for_are_reported(
     shown["/data"] = FROM_FSTAB.format(disk="/dev/sdb", state="inactive", job="")
     shown["/data/docker"] = FROM_FSTAB.format(disk="/dev/sdc", state="inactive", job="123")
     assert mounts(Path("/data/docker/x")) == (
-        Mount(Path("/data"), "/dev/sdb", "/etc/fstab", is_mounted=False, mounted_at_s=822.469366),
-        Mount(
+        DiskMount(
+            Path("/data"), "/dev/sdb", "/etc/fstab", is_mounted=False, mounted_at_s=822.469366
+        ),
+        DiskMount(
             Path("/data/docker"),
             "/dev/sdc",
             "/etc/fstab",
@@ -111,4 +113,4 @@ def test_a_directory_that_is_mounted_on_itself_is_no_disk(
     shown[str(tmp_path)] = BY_HAND.format(source=source)
     assert mounts(tmp_path) == ()
     shown["/proc"] = BY_HAND.format(source=source)  # a file system of its own
-    assert mounts(Path("/proc")) == (Mount(Path("/proc"), "tank/docker"),)
+    assert mounts(Path("/proc")) == (DiskMount(Path("/proc"), "tank/docker"),)

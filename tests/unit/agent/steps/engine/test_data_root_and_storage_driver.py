@@ -13,7 +13,7 @@ import pytest
 from nodeagent.agent.converge.cycle import Cycle, run_cycle, undo_steps
 from nodeagent.agent.steps import engine, engine_state
 from nodeagent.core import paths
-from nodeagent.machine.model import LogSettings, Mount
+from nodeagent.machine.model import DiskMount, LogSettings
 from nodeagent.spec import daemon_json
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.agent.steps.engine.test_apply_options import OPTS, alone, file_of
@@ -133,7 +133,7 @@ def test_what_is_stored_between_the_write_and_the_restart_is_not_hidden(
 
 def test_a_new_data_root_needs_its_disk_and_no_other_nodes_swarm_membership() -> None:
     machine = alone(None)
-    disk = Mount(Path("/data"), "UUID=1", "/etc/fstab", is_mounted=False)
+    disk = DiskMount(Path("/data"), "UUID=1", "/etc/fstab", is_mounted=False)
     machine.systemd.disks = (disk,)
     assert "is not mounted" in converge(machine, MOVED).message
     machine.systemd.disks = (replace(disk, is_mounted=True),)
