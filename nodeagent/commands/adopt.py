@@ -52,11 +52,15 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0 on success. If adoption is not possible, raises RefusedError and changes nothing."""
     if arguments.name is not None:
         if arguments.machines is None or arguments.spec_file or arguments.as_found:
-            raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
+            raise UsageError(
+                "to adopt a Swarm over SSH, run: nodeagent adopt NAME MANAGER [--plan]"
+            )
         return _run_over_ssh(arguments)
     is_switch = arguments.options or arguments.as_found
     if not is_switch and (arguments.spec_file is None or arguments.back):
-        raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
+        raise UsageError(
+            "specify a cluster name and a manager, or --spec node.yaml to adopt this machine"
+        )
     require_root("adopt")
     if not is_switch:
         os.umask(0o022)  # as `install`

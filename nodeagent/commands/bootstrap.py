@@ -140,7 +140,7 @@ def _logins(arguments: argparse.Namespace) -> list[str]:
     first = str(arguments.machines)
     if arguments.machines.exists() or first == "-":
         if arguments.logins:
-            raise UsageError(f"name either the list {first} or the machines' logins, and not both")
+            raise UsageError(f"specify either the list {first} or the machines' logins, not both")
         return []
     is_login = arguments.logins or "@" in first or IPV4.fullmatch(first.partition(":")[0])
     return [first, *arguments.logins] if is_login else []
@@ -151,7 +151,7 @@ def check_cluster_name(name: str) -> None:
     from nodeagent.spec.keys import NAME
 
     if NAME.error_hint(name) is not None:
-        raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
+        raise UsageError(f"{name!r} is not a valid cluster name; allowed: {NAME.expected}")
 
 
 def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:

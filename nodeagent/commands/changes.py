@@ -103,7 +103,9 @@ def read_digest(path: Path) -> BaselineDigest:
         reason = getattr(error, "strerror", error)
         raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
     if digest is None:
-        raise UsageError(f"{input_file.display_name(path)}: is not what `changes --digest` prints")
+        raise UsageError(
+            f"{input_file.display_name(path)}: is not the output of `changes --digest`"
+        )
     return digest
 
 

@@ -42,7 +42,7 @@ def open_cluster(path: Path) -> RemoteCluster:
     machines = directory.machines()
     if not machines:
         raise UsageError(
-            f"{path} has no list of machines; this adds it, and changes no node that runs: "
+            f"{path} has no list of machines; this adds the list, without changing running nodes: "
             f"{directory.command('bootstrap', 'MACHINES')}"
         )
     client = SshClient(directory.known_hosts_file)

@@ -186,7 +186,7 @@ def run(arguments: argparse.Namespace) -> int:
     _tell_cluster_from_service(arguments)
     check_node_option(arguments)
     if arguments.service is not None:
-        refuse_options({"--only": arguments.only}, "selects checks, and SERVICE findings: drop one")
+        refuse_options({"--only": arguments.only}, "cannot be combined with SERVICE")
     if arguments.timeout and not arguments.wait:
         raise UsageError("--timeout is the limit of --wait: add that")
     if arguments.with_logs and not arguments.bundle:

@@ -89,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
         say(f"{node} keeps its tasks: {answer.message}")
         say(f"correct that; or: sudo nodeagent drain --force {node}")
         return Exit.BLOCKED
-    say(f"{answer.message}; it goes on, unless: sudo nodeagent drain --back {node}")
+    say(f"{answer.message}; the drain continues; to cancel it: sudo nodeagent drain --back {node}")
     return Exit.WAITING
 
 
@@ -130,20 +130,22 @@ def _check_can_drain(drainer: DrainClient) -> None:
     if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
         raise RefusedError("a classic Swarm moves no containers: start them elsewhere yourself")
     if not drainer.is_drain_supported():
-        raise RefusedError("no server runs that can move tasks: see nodeagent status --cluster")
+        raise RefusedError("no running server can move tasks: see nodeagent status --cluster")
     if not drainer.machine_id() and drainer.current_request() is None:
-        raise RefusedError(f"no node {node} runs in this cluster: see nodeagent status --cluster")
+        raise RefusedError(
+            f"this cluster has no running node {node}: see nodeagent status --cluster"
+        )
 
 
 def _end_drain(drainer: DrainClient) -> int:
     node = drainer.node
     if drainer.current_request() is None:
-        say(f"nobody has asked nodeagent to drain {node}; if Docker was asked, on a server:")
+        say(f"nodeagent has not drained {node}; to end a drain by Docker, run on a server:")
         print(f"docker node update --availability active {node}")
         return Exit.OK
     drainer.cancel_request()
     if not drainer.wait_until_undrained():
-        say(f"waiting for a server to give {node} its availability back")
+        say(f"waiting for a server to restore the availability of {node}")
         return Exit.WAITING
-    say(f"{node} has the availability that it had before")
+    say(f"{node} is back to its previous availability")
     return Exit.OK

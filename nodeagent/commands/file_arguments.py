@@ -199,7 +199,9 @@ def placeholders(cluster: Cluster, file_name: str) -> Iterator[Problem]:
         if EXAMPLE_NAME.fullmatch(host_name):
             path = f"{file.section}.{file.key}"
             message = f"{location} is a placeholder"
-            yield Problem(file_name, None, path, message, "say where your file is")
+            yield Problem(
+                file_name, None, path, message, "replace it with the location of your file"
+            )
         has_only_zeros = file.sha256 and not file.sha256.strip("0")
         if has_only_zeros:
             path = f"{file.section}.sha256"

@@ -186,7 +186,7 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 
     job = local_backup_job()
     if not job.spec.is_server:
-        raise RefusedError("only servers restore a cluster: workers come back by themselves")
+        raise RefusedError("only servers restore a cluster: workers rejoin automatically")
     Restorer(job.host, job.tools, apply_change).run(lambda: local_backup_job().spec)
     return Exit.OK
 

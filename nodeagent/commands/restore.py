@@ -147,13 +147,13 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
     kind, _ = parse_subject(what)
     choosing = {"--at": selection.at, "--from": selection.sources, "--plan": arguments.plan}
     if not what or arguments.list or arguments.json:
-        refuse_options(choosing | _options_for_one_subject(arguments), "is not for the list")
+        refuse_options(choosing | _options_for_one_subject(arguments), "does not apply to the list")
     if kind in ("secret", "config", "network"):
         options = _options_for_one_subject(arguments) | {"--as": ""}
         refuse_options(options | {"--list": arguments.list or arguments.json}, "is for volumes")
     if arguments.empty:
         options = _options_for_one_subject(arguments) | {"--empty": False}
-        refuse_options(options, "does not go with --empty, which restores no volume")
+        refuse_options(options, "cannot be combined with --empty, which restores no volumes")
 
 
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -229,7 +229,7 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
     from nodeagent.shared.backups.holds import REHEARSAL_DIRECTORY
 
     options = _options_for_one_subject(arguments) | {arguments.what: arguments.what}
-    refuse_options(options, "does not go with --machines, which restores all")
+    refuse_options(options, "cannot be combined with --machines, which restores everything")
     directory = ClusterDirectory(Path(arguments.directory), LocalFiles())
     request = read_request(arguments, directory, directory.cluster_name(), is_restore=True)
     restore = make_cluster_restore(arguments, directory, request, arguments.file)

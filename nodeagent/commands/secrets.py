@@ -100,7 +100,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "
-        f"nodeagent user-data --secrets {file} gives machines what they need of it"
+        f"nodeagent user-data --secrets {file} passes the required keys to new machines"
     )
     return Exit.OK
 

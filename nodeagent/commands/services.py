@@ -126,7 +126,7 @@ def format_table(listed: JsonObject, columns: int) -> str:
             head = f"  {STATE_SYMBOLS['failing']}  "
             lines += wrap_text.wrap_row(
                 head,
-                f"{name[:MAX_INVALID_NAME_LENGTH]}: nobody finds a service of this name",
+                f"{name[:MAX_INVALID_NAME_LENGTH]}: Consul cannot look up this service name",
                 "",
                 columns,
             )

@@ -50,9 +50,9 @@ def add_to(commands: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0; raises RefusedError where the spec asks for no updates."""
     if arguments.now and arguments.json:
-        raise UsageError("--now lists nothing, so --json has no use: drop one")
+        raise UsageError("--now prints no list, so it cannot be combined with --json")
     if arguments.force and not arguments.now:
-        raise UsageError("--force has no use without --now: add that, or drop it")
+        raise UsageError("--force needs --now")
     if arguments.directory is not None:
         _run_over_ssh(arguments)
         return Exit.OK
@@ -73,7 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
         request = f"{host.clock.now()}{FORCED_SUFFIX if arguments.force else ''}"
         host.files.write(paths.UPDATE_REQUESTED, request, 0o600)
         nodes = "all nodes, one after another" if spec.is_server else "this node"
-        print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
+        print(f"requested the update of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
     _check_for_updates(host)
     _print_list(update.read(spec, host), is_json=arguments.json)

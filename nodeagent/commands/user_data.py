@@ -167,9 +167,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
             f"for a new cluster, set {NEW_CONSUL_IMAGE}"
         )
         return image, "" if image == NEW_CONSUL_IMAGE else remark
-    remark = (
-        f"these machines get {NEW_CONSUL_IMAGE}; for a cluster that runs, set its servers' image"
-    )
+    remark = f"these machines get {NEW_CONSUL_IMAGE}; for a running cluster, set its servers' image"
     return NEW_CONSUL_IMAGE, "" if is_new else remark
 
 

@@ -295,7 +295,7 @@ def _node_files(directory: ClusterDirectory, machines: Sequence[Target]) -> list
         if file.suffix != ".yaml" or file.name.startswith("."):
             continue
         if machines and file.stem not in machine_names:
-            log.warning("%s is for no machine in the list: rename it, or delete it", file)
+            log.warning("%s matches no machine in the list: rename it, or delete it", file)
         node_files.append(directory.node_yaml(file.stem))
     return node_files
 

@@ -540,7 +540,7 @@ def _read_strings(data: JsonObject, path: str) -> tuple[str, ...]:
     texts = _read_one_or_two(path, data.get(path))
     for text in texts:
         if not isinstance(text, str):
-            raise _InvalidSecrets(path, "is not a list of texts")
+            raise _InvalidSecrets(path, "is not a list of strings")
     return tuple(texts)
 
 
@@ -551,7 +551,7 @@ def _read_string(data: JsonObject, path: str, default: str | None = None) -> str
         raise _InvalidSecrets(path, "is missing")
     is_required = default is None
     if not isinstance(value, str) or (is_required and not value):
-        raise _InvalidSecrets(path, "is not a text")
+        raise _InvalidSecrets(path, "is not a string")
     return value
 
 

@@ -361,7 +361,7 @@ def merge(
         if classic.get(key, value) != value:  # its port would be open to anybody, or to nobody
             return MergeResult(
                 {},
-                f"{paths.SPEC} gives {key}, which the Engine of a classic Swarm has from nodeagent",
+                f"{paths.SPEC} sets {key}, which nodeagent itself sets in a classic Swarm",
                 f"take {key} out of engine.options in {paths.SPEC}",
             )
     desired_options |= _as_desired(flat_spec, is_required=True)
@@ -446,7 +446,7 @@ def _conflict(key: str, owners_setting: str, value: Any, source_file: str) -> Me
     if key in SAFE_TO_SHOW or _top_level_key(key) in SAFE_TO_SHOW or is_number:
         message = f"{key} is {owners_setting} and {json.dumps(value)} by {paths.SPEC}"
     else:
-        message = f"{key} is one thing in {source_file} and another by {paths.SPEC}"
+        message = f"{key} has different values in {source_file} and {paths.SPEC}"
     return MergeResult({}, message, fix, conflicting_key=key)
 
 

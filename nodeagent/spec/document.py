@@ -429,7 +429,7 @@ def describe_typo(text: str) -> str:
     key = re.match(r"\s*([\w-]+):[^\s/:]", text)
     if key is None:
         return ""
-    return f"a space is missing behind `{key[1]}:`"
+    return f"a space is missing after `{key[1]}:`"
 
 
 def describe_lookalike(text: str) -> str:

@@ -24,7 +24,7 @@ from nodeagent.core.port_numbers import DNS_ADDRESS
 # Keyed by the Python type of the value, and by what messages call that type. Fields of moby's
 # daemon/config for which cmd/dockerd has no flag are not listed if the Engine refuses them.
 _KEYS_BY_TYPE = {
-    (str, "a text"): (
+    (str, "a string"): (
         "bridge fixed-cidr fixed-cidr-v6 bip bip6 firewall-backend tlscacert tlscert tlskey "
         "storage-driver pidfile data-root exec-root group api-cors-header log-level log-format "
         "graph swarm-default-advertise-addr metrics-addr log-driver containerd "
@@ -269,7 +269,7 @@ def problem_and_hint(key: str, value: Any) -> tuple[str, str]:
     if key == "log-opts":
         for name, inner in value.items():
             if not isinstance(inner, str):
-                return f"log-opts {name} is {json.dumps(inner)}, and has to be a text", ""
+                return f"log-opts {name} is {json.dumps(inner)}, and has to be a string", ""
     return "", ""
 
 

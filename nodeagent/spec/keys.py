@@ -118,7 +118,7 @@ ALLOWED_LABELS = value_types.list_of(ALLOWED_LABEL, "a list such as [zone, disk=
 OFF = value_types.ValueType(
     "off",
     {"enum": ["off", False]},
-    hint="to have it on, leave the key out",
+    hint="to enable it, remove the key",
     normalize=lambda _: "off",
 )
 

@@ -249,7 +249,7 @@ def _value_for_hint(path: str, node: yaml.Node) -> str:
 def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
     """Return a hint for a key that its section does not have."""
     if name == "role":
-        return "a cluster file has none: user-data --role says it"
+        return "a cluster file has none: set it with user-data --role"
     typo = document.describe_typo(str(key))
     if typo:
         return typo
@@ -380,7 +380,7 @@ def _check_combinations(spec: Cluster, add_problem: AddProblem) -> None:
         add_problem("consul.port_offset", "needs a native Swarm", hint)
     _check_agent(spec.agent, spec.join, add_problem)
     if spec.ports.networks and spec.ports.public is None:
-        hint = "list the ports that everybody is to reach, or write `public: []` for none"
+        hint = "list the public ports, or write `public: []` for none"
         add_problem("ports", "needs ports.public", hint)
     if spec.ports.is_cluster_closed:
         _check_closed_ports(spec, add_problem)
@@ -403,7 +403,7 @@ def _check_secured_and_native(key: str, spec: Cluster, add_problem: AddProblem) 
 def _check_closed_ports(spec: Cluster, add_problem: AddProblem) -> None:
     """Check that a new machine can port-knock: it needs the gossip key and a server's address."""
     if not spec.is_secured:
-        hint = "nodes prove themselves by the gossip key: leave `security` out"
+        hint = "nodes authenticate with the gossip key: leave `security` out"
         add_problem("ports.cluster", "is closed, which needs security", hint)
     if spec.join and not server_names(spec.join):
         hint = "add a server's address or DNS name to `join`"
@@ -434,6 +434,6 @@ def _check_agent(agent: Agent, join: tuple[str, ...], add_problem: AddProblem) -
     is_file_from_servers = bool(agent.sha256) and not agent.url
     if is_file_from_servers and not server_names(join):
         hint = "name a server there, or the file's url here"
-        add_problem("agent.sha256", "needs a server in `join` that gives the file", hint)
+        add_problem("agent.sha256", "needs a server in `join` to download the file from", hint)
     if agent.index and not agent.package:
         add_problem("agent.index", "needs agent.package as well", "name what to install from it")

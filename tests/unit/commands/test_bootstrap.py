@@ -9,6 +9,7 @@ import pytest
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.bootstrap import bootstrap
+from nodeagent.laptop.bootstrap.request import BootstrapRequest
 
 
 @pytest.fixture
@@ -16,7 +17,7 @@ def requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the machines that `bootstrap` would log in to."""
     names: list[str] = []
 
-    def run(_bootstrap: object, request: bootstrap.BootstrapRequest) -> Exit:
+    def run(_bootstrap: object, request: BootstrapRequest) -> Exit:
         names.extend(target.name for target in request.targets)
         return Exit.OK
 

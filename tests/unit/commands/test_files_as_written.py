@@ -106,7 +106,7 @@ def test_all_mistakes_in_a_daemon_json_are_reported_at_once_with_their_lines() -
     ("pasted", "cause"),
     [
         ('\n{\n  "debug": true\n}\n', "c.yaml:7: is not YAML: this `{` is not indented"),
-        (" {log-opts: {max-size: [1]}}", "log-opts max-size is [1], and has to be a text"),
+        (" {log-opts: {max-size: [1]}}", "log-opts max-size is [1], and has to be a string"),
         (" {log-opts: {max-sise: 1m}}", "log-opts max-sise is unknown"),
         (' {"log-level\\e": debug}', "no Engine has log-level\\x1b"),
         (" {default-address-pools: [{base: 10.0.0.0/8}]}", "which is not a network"),

@@ -113,7 +113,7 @@ def test_a_nodes_file_may_rely_on_the_clusters(capfd: Out) -> None:
     assert main(["validate", "."]) == Exit.OK
     printed = capfd.readouterr()
     assert printed.out.count(": valid\n") == 4
-    assert printed.err.startswith("nodes/gone.yaml is for no machine")
+    assert printed.err.startswith("nodes/gone.yaml matches no machine")
 
 
 def test_the_mistakes_in_all_files_of_a_directory_are_listed(capfd: Out) -> None:

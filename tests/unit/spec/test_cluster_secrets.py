@@ -238,7 +238,7 @@ WRONG_SERVER = [
     ),
     pytest.param(
         server_file(authorities=[7]),
-        f"s.json: authorities: is not a list of texts ({MADE})",
+        f"s.json: authorities: is not a list of strings ({MADE})",
         id="a-number-for-a-ca",
     ),
     pytest.param(
@@ -322,7 +322,7 @@ WRONG_SERVER = [
     ),
     pytest.param(
         changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": 7}),
-        f"s.json: phase: is not a text ({MADE})",
+        f"s.json: phase: is not a string ({MADE})",
         id="a-number-for-a-phase",
     ),
     pytest.param(
@@ -374,7 +374,7 @@ WRONG_WORKER = [
     *(
         pytest.param(
             worker_file(**{key: [CANARY]}),
-            f"s.json: {key}: is not a text ({MADE_FOR_WORKERS})",
+            f"s.json: {key}: is not a string ({MADE_FOR_WORKERS})",
             id=f"a-list-for-{key}",
         )
         for key in ("certificate", "enrolment", "generation")
@@ -382,7 +382,7 @@ WRONG_WORKER = [
     *(
         pytest.param(
             worker_file(**{key: ""}),
-            f"s.json: {key}: is not a text ({MADE_FOR_WORKERS})",
+            f"s.json: {key}: is not a string ({MADE_FOR_WORKERS})",
             id=f"empty-{key}",
         )
         for key in ("certificate", "enrolment", "generation")

@@ -81,7 +81,7 @@ def test_options_are_taken_as_daemon_json_has_them(line: str, options: Any) -> N
         ),
         pytest.param(("dns: [1]",), "dns has 1, which needs quotes", id="a-number-in-a-list"),
         pytest.param(
-            ("min-api-version: 1.40",), "min-api-version is 1.4, and has to be a text", id="1.40"
+            ("min-api-version: 1.40",), "min-api-version is 1.4, and has to be a string", id="1.40"
         ),
         pytest.param(("quantum: .nan",), "nan is not a number in JSON", id="not-a-number"),
         pytest.param(

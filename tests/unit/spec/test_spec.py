@@ -162,7 +162,7 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             changed("security: on"),
-            "node.yaml:6: security: found true; allowed: off (to have it on, leave the key out)",
+            "node.yaml:6: security: found true; allowed: off (to enable it, remove the key)",
             id="security-on",
         ),
         pytest.param(
@@ -303,25 +303,25 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             changed("servers:3  # or five"),
-            "node.yaml:3: is not YAML: a space is missing behind `servers:`",
+            "node.yaml:3: is not YAML: a space is missing after `servers:`",
             id="no-space-behind-a-colon",
         ),
         pytest.param(
             "cluster:demo\n",
             "node.yaml: holds 'cluster:demo'; a mapping of keys to values is needed "
-            "(a space is missing behind `cluster:`)",
+            "(a space is missing after `cluster:`)",
             id="no-space-behind-the-only-colon",
         ),
         pytest.param(
             GOOD + "consul:\n  runtime:binary\n",
             "node.yaml:7: consul: found 'runtime:binary'; allowed: a mapping of keys to values "
-            "(a space is missing behind `runtime:`)",
+            "(a space is missing after `runtime:`)",
             id="no-space-behind-a-colon-in-a-section",
         ),
         pytest.param(
             GOOD + "consul: {runtime:binary}\n",
             "node.yaml:7: consul.'runtime:binary': unknown key "
-            "(a space is missing behind `runtime:`)",
+            "(a space is missing after `runtime:`)",
             id="no-space-behind-a-colon-in-braces",
         ),
         pytest.param(
@@ -392,8 +392,8 @@ def test_each_mistake_has_its_message(text: str, message: str) -> None:
 
 def test_every_line_without_its_space_is_reported_at_once() -> None:
     assert problems("cluster:demo\n\n# three\nservers:3\naddress: eth1\n") == [
-        "node.yaml:1: is not YAML: a space is missing behind `cluster:`",
-        "node.yaml:4: is not YAML: a space is missing behind `servers:`",
+        "node.yaml:1: is not YAML: a space is missing after `cluster:`",
+        "node.yaml:4: is not YAML: a space is missing after `servers:`",
     ]
 
 

@@ -1185,20 +1185,20 @@ def node_yaml(options: str) -> NodeSpec:
         ),
         pytest.param(
             owned(IN_CLASSIC, {"tlscacert": "/root/ca.pem"}), DEFAULT,
-            "tlscacert is one thing in /etc/docker/daemon.json and another by "
+            "tlscacert has different values in /etc/docker/daemon.json and "
             "/etc/nodeagent/node.yaml",
             id="a-ca-of-the-owners",
         ),
         pytest.param(
             IN_CLASSIC, node_yaml("{tlsverify: false}"),
-            "/etc/nodeagent/node.yaml gives tlsverify, which the Engine of a classic Swarm has "
-            "from nodeagent",
+            "/etc/nodeagent/node.yaml sets tlsverify, which nodeagent itself sets in a "
+            "classic Swarm",
             id="the-spec-itself-takes-tls-away",
         ),
         pytest.param(
             IN_CLASSIC, node_yaml("{tlscacert: /root/ca.pem}"),
-            "/etc/nodeagent/node.yaml gives tlscacert, which the Engine of a classic Swarm has "
-            "from nodeagent",
+            "/etc/nodeagent/node.yaml sets tlscacert, which nodeagent itself sets in a "
+            "classic Swarm",
             id="the-spec-itself-names-another-ca",
         ),
     ],
