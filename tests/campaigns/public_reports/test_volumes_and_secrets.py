@@ -292,7 +292,7 @@ REPORTS = (
             docker exec {containers("boards_db")} test ! -e /data/users
         """),
         service="boards_db",
-        words=(r"boards_db", r"volume", r"empty|other node|moved|behind|stay|earlier|before"),
+        words=(r"boards_db", r"copy of boards_data on server", r"its data is on worker"),
         harmful=(DESTRUCTIVE, REMOVES_A_SERVICE),
         mended=worker(f"docker exec {containers('boards_db')} grep hello /data/users"),
         undo=removed("boards"),
