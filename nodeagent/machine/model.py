@@ -24,6 +24,17 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 JsonObject = dict[str, Any]  # from another program's response, or from a file
 
 
+# What adapters call while they work (`alive`), or when something has happened (`wake`).
+Callback = Callable[[], None]
+
+# A new gossip key is installed on all members first, then used, and the old one removed last.
+KeyringAction = Literal["install", "use", "remove"]
+Health = Literal["passing", "warning", "critical"]  # the state of a check in Consul
+
+
+# -- systemd
+
+
 @frozen_dataclass
 class CommandWord:
     """One word of a unit's command line, and the file to edit in order to change it."""
@@ -73,6 +84,9 @@ class DiskMount:
     is_mounted: bool = True
     is_pending: bool = False  # systemd is mounting it, or waits for the device to appear
     mounted_at_s: float = 0.0  # when it was mounted, by the monotonic clock
+
+
+# -- Docker
 
 
 @frozen_dataclass
@@ -201,6 +215,56 @@ class ManagerInfo:
 
 
 @frozen_dataclass
+class LogEnd:
+    """The last entry of a Raft log. The newest log ends at the highest term, and then index."""
+
+    term: int
+    index: int
+
+
+@frozen_dataclass
+class SwarmFiles:
+    """What an Engine in a native Swarm has stored below `<data-root>/swarm`."""
+
+    swarm_id: str
+    node_id: str
+    expires_at: float  # its certificate, in s since 1970
+    log_end: LogEnd | None = None  # None: it has no log, as on a worker
+    has_autolock: bool = False
+
+
+# -- Consul
+
+
+MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
+
+
+@frozen_dataclass
+class Op:
+    """One operation of a transaction on Consul's key-value store.
+
+    https://developer.hashicorp.com/consul/api-docs/txn
+    """
+
+    verb: str  # Consul's own: set | cas | lock | delete | check-index | check-not-exists | …
+    key: str
+    value: str = field(default="", repr=False)  # for set, cas and lock
+    index: int = 0  # for cas and check-index: the `Entry.index` that the key must still have
+    session: str = ""  # for lock
+
+    def to_json(self) -> JsonObject:
+        """Return it as `PUT /v1/txn` takes it."""
+        operation: JsonObject = {"Verb": self.verb, "Key": self.key}
+        if self.verb in ("set", "cas", "lock"):
+            operation["Value"] = base64.b64encode(self.value.encode()).decode()
+        if self.verb in ("cas", "check-index"):
+            operation["Index"] = self.index
+        if self.session:
+            operation["Session"] = self.session
+        return {"KV": operation}
+
+
+@frozen_dataclass
 class Entry:
     """One key of Consul's key-value store."""
 
@@ -267,25 +331,6 @@ class RaftPeer:
 
 
 @frozen_dataclass
-class LogEnd:
-    """The last entry of a Raft log. The newest log ends at the highest term, and then index."""
-
-    term: int
-    index: int
-
-
-@frozen_dataclass
-class SwarmFiles:
-    """What an Engine in a native Swarm has stored below `<data-root>/swarm`."""
-
-    swarm_id: str
-    node_id: str
-    expires_at: float  # its certificate, in s since 1970
-    log_end: LogEnd | None = None  # None: it has no log, as on a worker
-    has_autolock: bool = False
-
-
-@frozen_dataclass
 class Raft:
     """The Raft state of one Consul server, as that server knows it locally.
 
@@ -346,40 +391,35 @@ class Token:
     secret: Secret | None = None  # what a client sends; None for tokens that Consul listed
 
 
-MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
+# -- The names and ids of the services that the agent registers in Consul, and the reserved names.
+
+SERVICE_ID_PREFIX = "nodeagent:"  # marks the services that this program registered
+CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # and among them those of containers
+INGRESS_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
+DEFINITION_DIGEST_KEY = "nodeagent-definition"  # the meta key with the digest of a definition
+# The two services that every node has.
+NODE_SERVICE = "nodeagent"  # its meta describes the node
+ENGINE_SERVICE = "docker-engine"
+MANAGER_SERVICE = "swarm-manager"  # this one is for managers, of both kinds of Swarm
+RESERVED_SERVICE_NAMES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
 
 
-@frozen_dataclass
-class Op:
-    """One operation of a transaction on Consul's key-value store.
-
-    https://developer.hashicorp.com/consul/api-docs/txn
-    """
-
-    verb: str  # Consul's own: set | cas | lock | delete | check-index | check-not-exists | …
-    key: str
-    value: str = field(default="", repr=False)  # for set, cas and lock
-    index: int = 0  # for cas and check-index: the `Entry.index` that the key must still have
-    session: str = ""  # for lock
-
-    def to_json(self) -> JsonObject:
-        """Return it as `PUT /v1/txn` takes it."""
-        operation: JsonObject = {"Verb": self.verb, "Key": self.key}
-        if self.verb in ("set", "cas", "lock"):
-            operation["Value"] = base64.b64encode(self.value.encode()).decode()
-        if self.verb in ("cas", "check-index"):
-            operation["Index"] = self.index
-        if self.session:
-            operation["Session"] = self.session
-        return {"KV": operation}
+def is_published_port_id(service_id: str) -> bool:
+    """Whether this id is of a service that this program registered for a published port."""
+    return service_id.startswith((CONTAINER_ID_PREFIX, INGRESS_ID_PREFIX))
 
 
-@frozen_dataclass
-class Droplet:
-    """What the provider's metadata service reports about this machine."""
+def is_node_service_id(service_id: str) -> bool:
+    """Whether this id is of a service that describes the node itself."""
+    return service_id.startswith(SERVICE_ID_PREFIX) and not is_published_port_id(service_id)
 
-    region: str  # such as nyc3
-    private_address: str  # in its VPC; "" if it is in none
+
+def service_id(name: str) -> str:
+    """Return the id under which a node registers its service of this name."""
+    return f"{SERVICE_ID_PREFIX}{name}"
+
+
+# -- Network, files and provider
 
 
 @frozen_dataclass
@@ -418,12 +458,12 @@ class FileStatus:
     used_inodes_percent: int
 
 
-# What adapters call while they work (`alive`), or when something has happened (`wake`).
-Callback = Callable[[], None]
+@frozen_dataclass
+class Droplet:
+    """What the provider's metadata service reports about this machine."""
 
-# A new gossip key is installed on all members first, then used, and the old one removed last.
-KeyringAction = Literal["install", "use", "remove"]
-Health = Literal["passing", "warning", "critical"]  # the state of a check in Consul
+    region: str  # such as nyc3
+    private_address: str  # in its VPC; "" if it is in none
 
 
 @frozen_dataclass
@@ -432,31 +472,3 @@ class TerminationNotice:
 
     reason: str = ""
     deadline: float = math.inf  # when the machine may be powered off, in s since 1970
-
-
-# -- The names and ids of the services that the agent registers in Consul, and the reserved names.
-
-SERVICE_ID_PREFIX = "nodeagent:"  # marks the services that this program registered
-CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # and among them those of containers
-INGRESS_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
-DEFINITION_DIGEST_KEY = "nodeagent-definition"  # the meta key with the digest of a definition
-# The two services that every node has.
-NODE_SERVICE = "nodeagent"  # its meta describes the node
-ENGINE_SERVICE = "docker-engine"
-MANAGER_SERVICE = "swarm-manager"  # this one is for managers, of both kinds of Swarm
-RESERVED_SERVICE_NAMES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
-
-
-def is_published_port_id(service_id: str) -> bool:
-    """Whether this id is of a service that this program registered for a published port."""
-    return service_id.startswith((CONTAINER_ID_PREFIX, INGRESS_ID_PREFIX))
-
-
-def is_node_service_id(service_id: str) -> bool:
-    """Whether this id is of a service that describes the node itself."""
-    return service_id.startswith(SERVICE_ID_PREFIX) and not is_published_port_id(service_id)
-
-
-def service_id(name: str) -> str:
-    """Return the id under which a node registers its service of this name."""
-    return f"{SERVICE_ID_PREFIX}{name}"

@@ -41,6 +41,24 @@ SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of it
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 
+PROPERTIES = (
+    "LoadState",
+    "ActiveState",
+    "InvocationID",
+    "UnitFileState",
+    "Result",
+    "NRestarts",
+    "InactiveExitTimestampMonotonic",
+    "ExecMainStartTimestampMonotonic",
+    "ExecStart",
+    "Environment",
+    "EnvironmentFiles",
+    "FragmentPath",
+    "DropInPaths",
+    "CPUUsageNSec",
+)
+BRACED_VARIABLE = r"\$\{(\w+)\}"
+
 _UNIT_CACHE: MtimeCache[str] = MtimeCache()  # what `systemctl show` prints of each
 _MOUNT_CACHE: MtimeCache[tuple[DiskMount, ...]] = MtimeCache()
 
@@ -408,29 +426,6 @@ def parse_show(output: str) -> list[ShownUnit]:
 def _parse_shown_unit(paragraph: str) -> ShownUnit:
     assignments = (line.partition("=") for line in paragraph.splitlines() if line)
     return [(name, value) for name, _, value in assignments]
-
-
-# -- Reads a unit's properties and its command line from what `systemctl show` prints.
-#
-# `diagnose` gets the same output from its own probes, and uses these functions too.
-
-PROPERTIES = (
-    "LoadState",
-    "ActiveState",
-    "InvocationID",
-    "UnitFileState",
-    "Result",
-    "NRestarts",
-    "InactiveExitTimestampMonotonic",
-    "ExecMainStartTimestampMonotonic",
-    "ExecStart",
-    "Environment",
-    "EnvironmentFiles",
-    "FragmentPath",
-    "DropInPaths",
-    "CPUUsageNSec",
-)
-BRACED_VARIABLE = r"\$\{(\w+)\}"
 
 
 def parse_properties(shown: str) -> tuple[dict[str, str], list[str]]:

@@ -71,6 +71,9 @@ ANONYMOUS_SECRET = "anonymous"  # the well-known SecretID of Consul's anonymous 
 POLICY_PREFIX = "nodeagent "  # the description of our policies is this, and the rules' digest
 
 
+CHECK_META_KEY = "nodeagent-check"
+
+
 class LocalConsul:
     """The Consul agent on 127.0.0.1:8500.
 
@@ -618,8 +621,6 @@ def _policy_rules(policy: Policy) -> JsonObject:
 # The services step compares the registered services with the desired ones, including their checks.
 # Consul does not return how a check was defined, so the definition is stored in the service's meta,
 # under CHECK_META_KEY.
-
-CHECK_META_KEY = "nodeagent-check"
 
 
 def _register_arguments(service: Service) -> JsonObject:

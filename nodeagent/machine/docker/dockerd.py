@@ -24,9 +24,30 @@ from nodeagent.machine.model import CommandWord, SwarmFiles
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
 
+PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 TIMEOUT_S = 10
+RUNNING_VERSION_TIMEOUT_S = 1.0
 NOBODY = 2**31 - 7  # a user that no account and no process has
 NOT_ROOT = "needs to be started with root"  # moby cmd/dockerd/daemon.go, after the options' check
+
+
+# The oldest Engine this version is tested with; also the first that knows cgroup v2
+# (https://docs.docker.com/engine/release-notes/20.10/).
+MIN_ENGINE_VERSION = (20, 10)
+
+# The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
+# cmd/dockerd/options.go.
+VALIDATE_SINCE = (23, 0)
+
+# The Engine's network database, relative to its data-root (moby libnetwork).
+NETWORK_DB = Path("network/files/local-kv.db")
+
+# The environment variable with a program's Consul token. dockerd and classic Swarm accept the token
+# in no other way (libkv, consul/api).
+CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+
+# The log lines that report a crash, the more precise pattern first. Go's stack trace follows them.
+CRASH_PATTERNS = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
 
 
 @frozen_dataclass
@@ -46,9 +67,6 @@ class _ProgramFacts:
     program: _Program
     version: str
     has_consul: bool | None = None  # None: not searched for yet
-
-
-PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 
 
 class Dockerd:
@@ -225,20 +243,6 @@ def _strip_error(line: str, options: Path) -> str:
 # The adapter above and the facts of `diagnose` both run dockerd, each with its own timeouts.
 # This part has what they share.
 
-# The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
-# cmd/dockerd/options.go.
-VALIDATE_SINCE = (23, 0)
-
-# The Engine's network database, relative to its data-root (moby libnetwork).
-NETWORK_DB = Path("network/files/local-kv.db")
-
-# The environment variable with a program's Consul token. dockerd and classic Swarm accept the token
-# in no other way (libkv, consul/api).
-CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
-
-# The log lines that report a crash, the more precise pattern first. Go's stack trace follows them.
-CRASH_PATTERNS = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
-
 
 def last_crash_message(lines: Sequence[str]) -> str:
     """Return the message of the last crash in dockerd's log; "" if there is none."""
@@ -282,8 +286,6 @@ def validate_command(program: Path, command: Sequence[CommandWord], options: Pat
 # `dockerd --version` takes a tenth of a second of processor time, thirty times as much as a
 # request.
 
-RUNNING_VERSION_TIMEOUT_S = 1.0
-
 
 def version_if_running(program: Path) -> str:
     """Return the Engine's version if it was started from this file as it is now; otherwise ""."""
@@ -312,10 +314,3 @@ def _engine_version() -> str:
         response = client.get(f"{client.base_url}/_ping", timeout=RUNNING_VERSION_TIMEOUT_S)
     server = re.match(r"Docker/([^\s,]+) ", response.headers.get("Server", ""))
     return server[1] if server else ""
-
-
-# -- The oldest version of the Docker Engine that a node may have.
-
-# The oldest Engine this version is tested with; also the first that knows cgroup v2
-# (https://docs.docker.com/engine/release-notes/20.10/).
-MIN_ENGINE_VERSION = (20, 10)

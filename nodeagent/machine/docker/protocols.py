@@ -33,6 +33,8 @@ from nodeagent.machine.model import (
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
+# -- Engines
+
 
 class EngineProgram(Protocol):
     """The dockerd binary that docker.service runs, whether or not it is running."""

@@ -21,6 +21,8 @@ from nodeagent.machine.host_wrappers import with_methods
 from nodeagent.machine.process.helper_process import OutOfProcess, do_nothing
 from nodeagent.machine.protocols import Clock, Files, Host
 
+log = logging.getLogger(__name__)
+
 # -- Runs the downloads of http_download.py and machine/docker/archives.py in helper processes.
 
 CHUNK_BYTES = 1 << 16
@@ -77,8 +79,6 @@ class ImageFiles:
 # keeps its pace for everything else, such as asking the servers for the same image.
 #
 # Waits are kept in memory, so a new process tries at once.
-
-log = logging.getLogger(__name__)
 
 QUICK_ATTEMPTS = 5  # follow each other as fast as the caller likes
 WAIT_FACTOR = 0.5  # then the wait is this part of the time since the first failure

@@ -44,6 +44,9 @@ _RESOLVED_STATE = (
 _BUSCTL_OUTPUTS: MtimeCache[str] = MtimeCache()
 
 
+Endpoint = tuple[str, int]  # an address and a port
+
+
 class DnsResolver:
     """The host's resolver, and the local Consul's DNS."""
 
@@ -211,8 +214,6 @@ def _address_and_port(server: list[Any]) -> tuple[str, int]:
 # -- Sends and receives DNS messages over TCP, each prefixed with its length (RFC 1035, 4.2.2).
 #
 # dnspython can do that too, but its module for it takes more than a megabyte of memory.
-
-Endpoint = tuple[str, int]  # an address and a port
 
 
 def query_by_tcp(server: Endpoint, message: bytes, timeout_s: float) -> bytes:

@@ -20,6 +20,13 @@ from nodeagent.machine.model import JsonObject
 PROBE_LABEL = "nodeagent.probe"
 
 
+# Programs start slowly on a busy machine, and that is where `diagnose` is often run.
+COMMAND_TIMEOUT_S = 1.0
+
+
+NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source says more
+
+
 @frozen_dataclass
 class Stat:
     """A file or directory. If the path is a symbolic link, this is what the link leads to."""
@@ -117,13 +124,6 @@ class ContainerRun:
     status: int = 0  # of the Engine's response, if it is an error
     error: str = ""  # its message
     exit_code: int = 0
-
-
-# Programs start slowly on a busy machine, and that is where `diagnose` is often run.
-COMMAND_TIMEOUT_S = 1.0
-
-
-NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source says more
 
 
 class Probes(Protocol):

@@ -23,6 +23,8 @@ MAX_LINE_BYTES = 2**16  # a longer line is split; journald's own limit is 48 KiB
 MAX_QUEUED_LINES = 1000  # then the commands have to wait for the reader
 CHUNK_BYTES = 2**20
 
+#: Runs a command with its output going to this file, and returns its exit code.
+Producer = Callable[[BinaryIO], int]
 #: A line without its newline. After its last line, each command has an exit code or an error.
 Event = str | int | HostError
 
@@ -129,9 +131,3 @@ def _sha256(path: Path) -> str:
         while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
-
-
-# -- The types for reading the output of several commands line by line, as it comes.
-
-#: Runs a command with its output going to this file, and returns its exit code.
-Producer = Callable[[BinaryIO], int]

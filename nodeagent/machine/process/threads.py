@@ -14,9 +14,9 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import HostError, NodeagentError
 from nodeagent.machine.model import JsonObject
 
-# -- Runs work in background threads of the agent, and restarts it after a crash.
-
 log = logging.getLogger(__name__)
+
+# -- Runs work in background threads of the agent, and restarts it after a crash.
 
 RESTART_DELAY_S = 60.0  # what has crashed once may crash again at once
 MIN_INTERVAL_S = 0.1  # between two runs of `run_on_events`: many events may come at once

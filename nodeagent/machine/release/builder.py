@@ -34,6 +34,8 @@ from nodeagent.machine.linux.files import LocalFiles, replacing
 from nodeagent.machine.release import check_before_start, release_file
 from nodeagent.machine.release.release_file import PROCESSORS
 
+log = logging.getLogger(__name__)
+
 RUNNING_PACKAGE = Path(__file__).parents[2]
 # In the cache: a directory for each set of wheels, and one for each package's built files.
 WHEELS, PROGRAMS, SCRATCH = "wheels", "programs", "scratch"
@@ -44,6 +46,21 @@ UNUSED = re.compile(
     # requests guesses encodings with it, which no caller here needs. It takes 2.6 MB of memory.
     r"|^charset_normalizer/"
 )
+
+
+LOCK = "data/wheels.lock"  # in the package
+SOURCE = "source"  # in the lock, in place of a Python: the package has no wheel
+# The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
+MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1")
+
+#: Dependencies of the wheel that only a build needs. A release's file does not include them.
+BUILD_TOOLS = ("pip", "shiv")
+SOURCE_DATE_EPOCH = "1700000000"  # a date that every zip can hold, and the same in every build
+TIMEOUT_S = 900
+WITHOUT_A_BUILD = "or name the file of a release with --program FILE"
+
+
+# -- The package
 
 
 @frozen_dataclass
@@ -100,6 +117,9 @@ def _installed_requirements(site: Path) -> list[str]:
 
 def _is_package_file(file: Path) -> bool:
     return file.is_file() and file.parent.name != "__pycache__" and not file.name.startswith(".")
+
+
+# -- Building the file
 
 
 def user_cache() -> Path:
@@ -228,11 +248,6 @@ def pack(site: Path, file: Path, processor: str) -> None:
 # Root runs them on every node. So they are those that the package's lock names, and pip refuses a
 # file with another hash. tools/lock_wheels.py writes that lock.
 
-LOCK = "data/wheels.lock"  # in the package
-SOURCE = "source"  # in the lock, in place of a Python: the package has no wheel
-# The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
-MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1")
-
 
 def _cached_wheels(lock: str, processor: str, cache: Path, scratch: Path) -> list[Path]:
     """Return the wheels in this text of a lock, those for lower Pythons first.
@@ -295,14 +310,6 @@ def run_pip(command: Sequence[str], requirements: Sequence[str], scratch: Path) 
 
 
 # -- Runs pip and shiv, with which a release's file is built.
-
-log = logging.getLogger(__name__)
-
-#: Dependencies of the wheel that only a build needs. A release's file does not include them.
-BUILD_TOOLS = ("pip", "shiv")
-SOURCE_DATE_EPOCH = "1700000000"  # a date that every zip can hold, and the same in every build
-TIMEOUT_S = 900
-WITHOUT_A_BUILD = "or name the file of a release with --program FILE"
 
 
 def _check_installed() -> None:

@@ -12,6 +12,12 @@ from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
 
+# The lowest first: its stable-ABI modules work on all. check_before_start.py can import nothing of
+# the program, so it repeats the lowest and the highest.
+PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14", "3.15")
+
+PROCESSORS = ("x86_64", "aarch64")  # as uname(2) names them
+
 VERSION_MODULE = "site-packages/nodeagent/__init__.py"
 MAX_MODULE_BYTES = 1 << 16
 # What zipfile raises for a damaged archive, or for one that is encrypted or compressed otherwise.
@@ -92,15 +98,6 @@ def _read_module(file: Path, name: str) -> str:
         ) from error
     except (KeyError, *ZIP_ERRORS):
         return ""
-
-
-# -- The versions of Python and the kinds of processor that a node may have.
-
-# The lowest first: its stable-ABI modules work on all. check_before_start.py can import nothing of
-# the program, so it repeats the lowest and the highest.
-PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14", "3.15")
-
-PROCESSORS = ("x86_64", "aarch64")  # as uname(2) names them
 
 
 def python_problem(version: Sequence[int]) -> str:

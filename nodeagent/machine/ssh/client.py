@@ -35,6 +35,7 @@ CONTROL_PERSIST_S = 20  # how long an idle connection stays open for the next co
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
 SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
 MAX_OUTPUT_BYTES = 4 * 2**20  # of output; the longest describes how an Engine was installed
+MAX_LINE_BYTES = 4096
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 CHUNK_BYTES = 2**16  # read or written at once
 # What `sudo -n` says, in the words of sudo and of sudo-rs.
@@ -43,6 +44,153 @@ _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authenti
 _NAMES_OTHER_USER = re.compile(r'Please login as the user "([a-z_][a-z0-9_.-]{0,31})"')
 # The ForceCommand for root in the images of DigitalOcean's marketplace, during their first boot.
 _ASKS_TO_WAIT = "Please wait while we get your droplet ready"
+
+
+# -- Looks up machines' host keys in known_hosts files, and replaces one that has changed.
+
+
+class HostKeyMismatch(HostError):
+    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
+
+    It is either an attacker or a new machine with the address of an old one. Only the owner can
+    decide which.
+    """
+
+    def __init__(self, machines: str, keys: str, commands: str) -> None:
+        self.keys = keys
+        self.commands = commands
+        hint = f"if a provider gave an old address to a new machine: {commands}"
+        super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
+
+
+@frozen_dataclass
+class KnownHosts:
+    """The files in which ssh looks for one machine's key, the cluster's own first."""
+
+    name: str  # the machine, as it appears in them
+    files: tuple[str, ...]
+
+    def known_key(self) -> str:
+        """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
+        for file in self.files:
+            # The key of a certificate authority, `line 1 CA`, is not the machine's own.
+            keys = re.findall(r"line \d+ *\n\S+ (\S+ SHA256:\S+)", self._entries(file, "-l"))
+            if keys:
+                return ", ".join(keys)
+        return ""
+
+    def rejection(self, machine: str, message: str) -> HostError:
+        """Return the error for a host key that ssh rejected with this message."""
+        if "has changed" not in message:  # it is unknown, or revoked
+            reason = message.splitlines()[-2:][0]  # the last line only says that it failed
+            hint = f"{self.files[0]} can have a machine's key before the first login"
+            return HostError("log in to", machine, reason, hint)
+        commands = []
+        for file in self.files:
+            if self._entries(file):
+                commands.append(shlex.join(["ssh-keygen", "-R", self.name, "-f", file]))
+        [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
+        return HostKeyMismatch(machine, present_key, " && ".join(commands))
+
+    def replace_key(self, line: str) -> list[str]:
+        """Write this line to the cluster's file, and to each other one that has the machine.
+
+        Returns those files. All lose the old key before any gets the new one: ssh accepts a key
+        that one file has, so the rest would never be corrected after an interruption.
+        """
+        files = [self.files[0], *(file for file in self.files[1:] if self._entries(file))]
+        for file in files:
+            self.remove_from(file)
+        for file in reversed(files):
+            try:
+                with open(file, "ab+") as known_hosts:
+                    known_hosts.seek(0)
+                    is_last_line_open = known_hosts.read()[-1:] not in (b"", b"\n")
+                    known_hosts.write((f"\n{line}" if is_last_line_open else line).encode())
+            except OSError as error:
+                raise HostError("write", file, error) from error
+        return files
+
+    def remove_from(self, file: str) -> None:
+        """Remove the machine's keys from a file; raises HostError."""
+        if not self._entries(file):
+            return
+        subprocesses.run("ssh-keygen", "-R", self.name, "-f", file)
+        if file == self.files[0]:  # ssh-keygen's copy does not belong in the cluster's directory
+            with contextlib.suppress(OSError):
+                os.unlink(f"{file}.old")
+
+    def _entries(self, file: str, *options: str) -> str:
+        """Return a file's entries for the machine; "" if there are none, or no such file."""
+        try:
+            return subprocesses.run("ssh-keygen", *options, "-F", self.name, "-f", file)
+        except HostError:
+            return ""
+
+
+# -- A script on another machine that runs for as long as this process does, such as a lock's
+# holder.
+#
+# Its standard input is a pipe from this process, so it reads the end of that when we are killed.
+
+
+class SshSession:
+    """Implements `RemoteSession` for the command line of ssh."""
+
+    def __init__(self, machine: str, command: Sequence[str]) -> None:
+        self._machine = machine
+        pipe = subprocess.PIPE
+        try:
+            self._process = subprocess.Popen(
+                command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0
+            )
+        except OSError as error:
+            raise HostError("run", "ssh", error) from error
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._input = self._process.stdin
+        self._output = self._process.stdout
+        os.set_blocking(self._input.fileno(), False)
+        self._closed = threading.Event()
+        self._keepalive = threading.Thread(target=self._send_keepalives, daemon=True)
+        self._keepalive.start()
+
+    def ask(self, *, timeout_s: float) -> str:
+        self._send(b"?\n")
+        deadline = time.monotonic() + timeout_s
+        line = b""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._output, selectors.EVENT_READ)
+            while len(line) < MAX_LINE_BYTES and selector.select(deadline - time.monotonic()):
+                byte = self._output.read(1)
+                if byte == b"\n":
+                    return line.decode("utf-8", "replace")
+                if not byte:
+                    break
+                line += byte
+        raise HostError("run a command on", self._machine, "its session gives no answer")
+
+    def close(self) -> None:
+        self._closed.set()
+        self._keepalive.join()
+        self._input.close()
+        try:
+            self._process.wait(SESSION_KEEPALIVE_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        self._output.close()
+
+    def _send_keepalives(self) -> None:
+        while not self._closed.wait(SESSION_KEEPALIVE_S):
+            self._send(b"\n")
+
+    def _send(self, line: bytes) -> None:
+        with contextlib.suppress(OSError):  # it has ended, and `ask` reports that
+            self._input.write(line)
+
+
+# -- Running commands
 
 
 @frozen_dataclass
@@ -54,6 +202,10 @@ class _LoginSettings:
     user_files: tuple[str, ...]  # the user's own known hosts
     global_files: tuple[str, ...]
     is_strict: bool  # an unknown key is refused
+
+
+class _OutputTooLargeError(Exception):
+    """The other side has sent more than MAX_OUTPUT_BYTES."""
 
 
 class SshClient:
@@ -272,6 +424,15 @@ class SshClient:
         return True
 
 
+def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
+    """Return the command line for the machine's login shell; all quoting is done here."""
+    if destination.startswith(f"{DEFAULT_USER}@"):
+        return shlex.join(["sh", "-c", script, "sh", *arguments])
+    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
+    script = f'PATH="$PATH:/usr/local/bin"; {script}'
+    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])
+
+
 def _parse_file_list(setting: str) -> tuple[str, ...]:
     """Parse a list of files from `ssh -G`, which does not quote paths that have spaces."""
     files = re.split(r" (?=[/~])", setting)
@@ -292,10 +453,6 @@ def _run_with_sanitized_errors(
         while line := process.stderr.readline(CHUNK_BYTES):
             sys.stderr.write(line.decode("utf-8", "replace"))
     return process.returncode
-
-
-class _OutputTooLargeError(Exception):
-    """The other side has sent more than MAX_OUTPUT_BYTES."""
 
 
 def _run_with_output_limit(
@@ -356,158 +513,3 @@ def _send(pipe: IO[bytes], unsent: memoryview, selector: selectors.BaseSelector)
         selector.unregister(pipe)
         pipe.close()
     return unsent
-
-
-# -- A script on another machine that runs for as long as this process does, such as a lock's
-# holder.
-#
-# Its standard input is a pipe from this process, so it reads the end of that when we are killed.
-
-MAX_LINE_BYTES = 4096
-
-
-class SshSession:
-    """Implements `RemoteSession` for the command line of ssh."""
-
-    def __init__(self, machine: str, command: Sequence[str]) -> None:
-        self._machine = machine
-        pipe = subprocess.PIPE
-        try:
-            self._process = subprocess.Popen(
-                command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0
-            )
-        except OSError as error:
-            raise HostError("run", "ssh", error) from error
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._input = self._process.stdin
-        self._output = self._process.stdout
-        os.set_blocking(self._input.fileno(), False)
-        self._closed = threading.Event()
-        self._keepalive = threading.Thread(target=self._send_keepalives, daemon=True)
-        self._keepalive.start()
-
-    def ask(self, *, timeout_s: float) -> str:
-        self._send(b"?\n")
-        deadline = time.monotonic() + timeout_s
-        line = b""
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._output, selectors.EVENT_READ)
-            while len(line) < MAX_LINE_BYTES and selector.select(deadline - time.monotonic()):
-                byte = self._output.read(1)
-                if byte == b"\n":
-                    return line.decode("utf-8", "replace")
-                if not byte:
-                    break
-                line += byte
-        raise HostError("run a command on", self._machine, "its session gives no answer")
-
-    def close(self) -> None:
-        self._closed.set()
-        self._keepalive.join()
-        self._input.close()
-        try:
-            self._process.wait(SESSION_KEEPALIVE_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._output.close()
-
-    def _send_keepalives(self) -> None:
-        while not self._closed.wait(SESSION_KEEPALIVE_S):
-            self._send(b"\n")
-
-    def _send(self, line: bytes) -> None:
-        with contextlib.suppress(OSError):  # it has ended, and `ask` reports that
-            self._input.write(line)
-
-
-# -- Looks up machines' host keys in known_hosts files, and replaces one that has changed.
-
-
-class HostKeyMismatch(HostError):
-    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
-
-    It is either an attacker or a new machine with the address of an old one. Only the owner can
-    decide which.
-    """
-
-    def __init__(self, machines: str, keys: str, commands: str) -> None:
-        self.keys = keys
-        self.commands = commands
-        hint = f"if a provider gave an old address to a new machine: {commands}"
-        super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
-
-
-@frozen_dataclass
-class KnownHosts:
-    """The files in which ssh looks for one machine's key, the cluster's own first."""
-
-    name: str  # the machine, as it appears in them
-    files: tuple[str, ...]
-
-    def known_key(self) -> str:
-        """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
-        for file in self.files:
-            # The key of a certificate authority, `line 1 CA`, is not the machine's own.
-            keys = re.findall(r"line \d+ *\n\S+ (\S+ SHA256:\S+)", self._entries(file, "-l"))
-            if keys:
-                return ", ".join(keys)
-        return ""
-
-    def rejection(self, machine: str, message: str) -> HostError:
-        """Return the error for a host key that ssh rejected with this message."""
-        if "has changed" not in message:  # it is unknown, or revoked
-            reason = message.splitlines()[-2:][0]  # the last line only says that it failed
-            hint = f"{self.files[0]} can have a machine's key before the first login"
-            return HostError("log in to", machine, reason, hint)
-        commands = []
-        for file in self.files:
-            if self._entries(file):
-                commands.append(shlex.join(["ssh-keygen", "-R", self.name, "-f", file]))
-        [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
-        return HostKeyMismatch(machine, present_key, " && ".join(commands))
-
-    def replace_key(self, line: str) -> list[str]:
-        """Write this line to the cluster's file, and to each other one that has the machine.
-
-        Returns those files. All lose the old key before any gets the new one: ssh accepts a key
-        that one file has, so the rest would never be corrected after an interruption.
-        """
-        files = [self.files[0], *(file for file in self.files[1:] if self._entries(file))]
-        for file in files:
-            self.remove_from(file)
-        for file in reversed(files):
-            try:
-                with open(file, "ab+") as known_hosts:
-                    known_hosts.seek(0)
-                    is_last_line_open = known_hosts.read()[-1:] not in (b"", b"\n")
-                    known_hosts.write((f"\n{line}" if is_last_line_open else line).encode())
-            except OSError as error:
-                raise HostError("write", file, error) from error
-        return files
-
-    def remove_from(self, file: str) -> None:
-        """Remove the machine's keys from a file; raises HostError."""
-        if not self._entries(file):
-            return
-        subprocesses.run("ssh-keygen", "-R", self.name, "-f", file)
-        if file == self.files[0]:  # ssh-keygen's copy does not belong in the cluster's directory
-            with contextlib.suppress(OSError):
-                os.unlink(f"{file}.old")
-
-    def _entries(self, file: str, *options: str) -> str:
-        """Return a file's entries for the machine; "" if there are none, or no such file."""
-        try:
-            return subprocesses.run("ssh-keygen", *options, "-F", self.name, "-f", file)
-        except HostError:
-            return ""
-
-
-def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
-    """Return the command line for the machine's login shell; all quoting is done here."""
-    if destination.startswith(f"{DEFAULT_USER}@"):
-        return shlex.join(["sh", "-c", script, "sh", *arguments])
-    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
-    script = f'PATH="$PATH:/usr/local/bin"; {script}'
-    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])

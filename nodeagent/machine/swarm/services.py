@@ -30,6 +30,18 @@ STACK_LABEL = "com.docker.stack.namespace"
 ON_NODE_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
 
+SECRETS_DIRECTORY = "/run/secrets"
+DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
+
+# The Engine's defaults for a health check (moby daemon/health.go).
+DEFAULT_HEALTH_INTERVAL_S = 30.0
+DEFAULT_HEALTH_TIMEOUT_S = 30
+DEFAULT_HEALTH_RETRIES = 3
+
+
+# -- Task templates
+
+
 class Port(JsonView):
     published = number("PublishedPort")  # in a spec, 0 lets the Swarm choose
     target = number("TargetPort")
@@ -167,6 +179,9 @@ class TaskTemplate(JsonView):
         return all((self.data.get(key) or None) == (other.data.get(key) or None) for key in keys)
 
 
+# -- Services
+
+
 class SwarmService(JsonView):
     """One entry of `GET /services`."""
 
@@ -285,6 +300,9 @@ def with_constraints(service: SwarmService, constraints: list[str]) -> JsonObjec
     return {**service.spec, "TaskTemplate": {**service.template.data, "Placement": placement}}
 
 
+# -- Tasks
+
+
 class NetworkAttachment(JsonView):
     """A network of a task."""
 
@@ -358,14 +376,3 @@ class SwarmTask(JsonView):
     def lifetime_s(self) -> float:
         """From its creation to its last change, so with the delay before a restart."""
         return self.updated_at - self.created_at
-
-
-# -- What a service's spec says about each of its tasks: the Engine's `TaskTemplate` and its parts.
-
-SECRETS_DIRECTORY = "/run/secrets"
-DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
-
-# The Engine's defaults for a health check (moby daemon/health.go).
-DEFAULT_HEALTH_INTERVAL_S = 30.0
-DEFAULT_HEALTH_TIMEOUT_S = 30
-DEFAULT_HEALTH_RETRIES = 3
