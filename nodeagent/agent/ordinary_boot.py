@@ -14,10 +14,10 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 
 if TYPE_CHECKING:
-    from nodeagent.machine.protocols import Files, Network
+    from nodeagent.machine.protocols import Files, HostNetwork
 
 
-def is_as_recorded(files: Files, network: Network) -> bool:
+def is_as_recorded(files: Files, network: HostNetwork) -> bool:
     """Whether this machine still has all the ids and the address that identity.json records."""
 
     def read(path: Path) -> str:

@@ -282,7 +282,7 @@ class Resolver(Protocol):
         """
 
 
-class Network(Protocol):
+class HostNetwork(Protocol):
     """This machine's network interfaces, routing rules and sockets."""
 
     def interfaces(self) -> tuple[Interface, ...]:
@@ -521,7 +521,7 @@ class Host:
     consul: ConsulAgent
     manager: ClassicManager
     resolver: Resolver
-    network: Network
+    network: HostNetwork
     metadata: Metadata
     pki: Pki
     clock: Clock

@@ -18,7 +18,7 @@ from typing import Any
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import short_hostname
 
-# RFC 1123; Network.hostname() is lower case.
+# RFC 1123; HostNetwork.hostname() is lower case.
 NODE_NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _NUMBER = "^[1-9][0-9]{0,3}$"
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class FakeNetwork:
-    """Fulfils `Network`."""
+    """Fulfils `HostNetwork`."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
