@@ -25,7 +25,6 @@ from sdnotify import SystemdNotifier
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, without_tokens
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.linux.mtime_cache import MtimeCache
 from nodeagent.machine.model import CommandWord, DiskMount, Unit
 from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
 
@@ -59,8 +58,10 @@ PROPERTIES = (
 )
 BRACED_VARIABLE = r"\$\{(\w+)\}"
 
-_UNIT_CACHE: MtimeCache[str] = MtimeCache()  # what `systemctl show` prints of each
-_MOUNT_CACHE: MtimeCache[tuple[DiskMount, ...]] = MtimeCache()
+_UNIT_CACHE: mtime_cache.MtimeCache[str] = (
+    mtime_cache.MtimeCache()
+)  # what `systemctl show` prints of each
+_MOUNT_CACHE: mtime_cache.MtimeCache[tuple[DiskMount, ...]] = mtime_cache.MtimeCache()
 
 
 class _MountTable:

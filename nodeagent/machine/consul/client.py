@@ -24,8 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
-from nodeagent.core.json_text import nested_object
-from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.consul import responses
 from nodeagent.machine.consul.protocol import KeysCallback
 from nodeagent.machine.model import (
     DEFINITION_DIGEST_KEY,
@@ -96,9 +95,9 @@ class LocalConsul:
 
     @functools.cached_property
     def _connections(self) -> ConsulConnections:
-        from nodeagent.machine.consul import sdk as consul_sdk
+        from nodeagent.machine.consul import sdk
 
-        return consul_sdk.ConsulConnections()
+        return sdk.ConsulConnections()
 
     @contextlib.contextmanager
     def _call(
@@ -110,12 +109,12 @@ class LocalConsul:
         default TIMEOUT_S, and HostError for any other failure. `operation` completes the error's
         message, "could not … Consul".
         """
-        from nodeagent.machine.consul import sdk as consul_sdk
+        from nodeagent.machine.consul import sdk
 
         timeout_s = timeout_s or TIMEOUT_S
         token = self._read_token(token_name)
         try:
-            with consul_sdk.open_client(self._connections, self._port, token, timeout_s) as client:
+            with sdk.open_client(self._connections, self._port, token, timeout_s) as client:
                 yield client
         except TimeoutError as error:
             raise NoAnswer(operation, "Consul", timeout_s) from error
@@ -167,7 +166,7 @@ class LocalConsul:
 
     def members(self) -> tuple[Member, ...]:
         with self._call("list the members of", "recovery") as client:
-            return consul_responses.parse_members(client.agent.members())
+            return responses.parse_members(client.agent.members())
 
     def join(self, address: str) -> None:
         with self._call(f"join {address} to", "recovery") as client:
@@ -293,8 +292,8 @@ class LocalConsul:
         heard from a leader since its start. That holds for stale reads, too.
         """
         with self._call("ask for the raft of", "recovery") as client:
-            stats = consul_responses.raft_stats(client.agent.self())
-        servers = sorted(consul_responses.raft_servers(stats))
+            stats = responses.raft_stats(client.agent.self())
+        servers = sorted(responses.raft_servers(stats))
         voters = [server for server in servers if server.is_voter]
         return Raft(
             term=int(stats.get("last_log_term", 0)),
@@ -320,7 +319,7 @@ class LocalConsul:
                 pass
             self.join(address)
         except HostError as error:
-            if consul_responses.WRONG_GOSSIP_KEY in error.cause:
+            if responses.WRONG_GOSSIP_KEY in error.cause:
                 return error.cause
         except OSError:
             pass  # the caller learns from gossip that the node is down
@@ -650,7 +649,7 @@ def parse_service(entry: JsonObject) -> Service:
     Its meta may contain anything, because root on any worker can register services. An invalid
     check definition counts as no check.
     """
-    meta = dict(nested_object(entry, "Meta"))
+    meta = dict(json_text.nested_object(entry, "Meta"))
     kind, _, value = meta.pop(CHECK_META_KEY, "").partition(" ")
     is_ttl = kind == "ttl" and re.fullmatch("[0-9]{1,6}", value)
     return Service(
@@ -700,6 +699,6 @@ def _registered_containers(
     services = {}
     for id_, entry in entries.items():
         if is_published_port_id(id_):
-            digest = nested_object(entry, "Meta").get(DEFINITION_DIGEST_KEY, "")
+            digest = json_text.nested_object(entry, "Meta").get(DEFINITION_DIGEST_KEY, "")
             services[id_] = RegisteredContainer(digest, id_ in critical)
     return services

@@ -30,10 +30,10 @@ class EngineSocket:
 
     def ping(self, timeout_s: float) -> str:
         """Check that the daemon responds; record and return its newest API version."""
-        from nodeagent.machine.docker import sdk as docker_sdk
+        from nodeagent.machine.docker import sdk
 
         self._daemon_api_version = ""
-        with docker_sdk.open_client(self._path, timeout_s) as client:
+        with sdk.open_client(self._path, timeout_s) as client:
             version = client.daemon_api_version()
         self._daemon_api_version = version
         return version
@@ -45,13 +45,13 @@ class EngineSocket:
         With `newest_api` the client uses the daemon's own version. An older one would leave out the
         fields that it does not have.
         """
-        from nodeagent.machine.docker import sdk as docker_sdk
+        from nodeagent.machine.docker import sdk
 
         version = self._daemon_api_version or self.ping(timeout_s)
         if not newest_api:
             version = min(version, MAX_API_VERSION, key=version_numbers)
         try:
-            with docker_sdk.open_client(self._path, timeout_s, version) as client:
+            with sdk.open_client(self._path, timeout_s, version) as client:
                 yield client
         except Exception:
             self._daemon_api_version = ""  # the next daemon may be an older one

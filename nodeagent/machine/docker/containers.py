@@ -13,7 +13,6 @@ from typing import Protocol
 
 from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 
@@ -86,7 +85,7 @@ def parse_container(text: str) -> RunningContainer | None:
     ports = tuple(_published_ports(file))
     if not ports:
         return None
-    health = nested_object(state, "Health").get("Status", "")
+    health = json_text.nested_object(state, "Health").get("Status", "")
     return RunningContainer(
         id=file["ID"],
         name=file["Name"].lstrip("/"),
@@ -107,7 +106,7 @@ def _published_ports(file: JsonObject) -> Iterator[PublishedPort]:
     A container on the host network has no port mappings. Its ports are those that its image or `-p`
     exposes.
     """
-    network = nested_object(file, "NetworkSettings")
+    network = json_text.nested_object(file, "NetworkSettings")
     if "host" in (network.get("Networks") or {}):
         for name in sorted(file["Config"].get("ExposedPorts") or {}):
             container_port, _, protocol = name.partition("/")

@@ -6,7 +6,6 @@ import contextlib
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import json_text
-from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject
@@ -58,17 +57,17 @@ def read_all(probes: Probes, data_root: str) -> list[StoredContainer]:
             host_config = json_text.parse(
                 probes.read(path.replace(CONFIG_FILE, "hostconfig.json")) or ""
             )
-            if PROBE_LABEL not in nested_object(file, "Config", "Labels"):
+            if PROBE_LABEL not in json_text.nested_object(file, "Config", "Labels"):
                 containers.append(_parse_container(file, host_config))
     return containers
 
 
 def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContainer:
     state = file["State"]
-    labels = nested_object(file, "Config", "Labels")
+    labels = json_text.nested_object(file, "Config", "Labels")
     mounts = {
         target: mount
-        for target, mount in nested_object(file, "MountPoints").items()
+        for target, mount in json_text.nested_object(file, "MountPoints").items()
         if mount["Source"]
     }
     return {
@@ -89,13 +88,16 @@ def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContain
         "is_passing": host_config["AutoRemove"],
         "policy": host_config["RestartPolicy"]["Name"] or "no",
         "ports": _published_ports(file, host_config),
-        "networks": sorted(nested_object(file, "NetworkSettings", "Networks")),
+        "networks": sorted(json_text.nested_object(file, "NetworkSettings", "Networks")),
         "mounts": {target: mount["Source"] for target, mount in mounts.items()},
         "written": [
-            target for target, mount in nested_object(file, "MountPoints").items() if mount["RW"]
+            target
+            for target, mount in json_text.nested_object(file, "MountPoints").items()
+            if mount["RW"]
         ],
         "logs": log_target(
-            host_config["LogConfig"]["Type"], nested_object(host_config, "LogConfig", "Config")
+            host_config["LogConfig"]["Type"],
+            json_text.nested_object(host_config, "LogConfig", "Config"),
         ),
         "limits": {option: str(host_config.get(key) or 0) for key, option in LIMITS.items()},
     }
@@ -114,8 +116,8 @@ def _published_ports(file: JsonObject, host_config: JsonObject) -> list[str]:
     """Return the published ports: those that were requested, and those that the Engine chose."""
     ports = set()
     for bindings in (
-        nested_object(host_config, "PortBindings"),
-        nested_object(file, "NetworkSettings", "Ports"),
+        json_text.nested_object(host_config, "PortBindings"),
+        json_text.nested_object(file, "NetworkSettings", "Ports"),
     ):
         for container_port, host_ports in bindings.items():
             for binding in host_ports or ():

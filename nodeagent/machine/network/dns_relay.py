@@ -25,7 +25,6 @@ from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network import resolver
 from nodeagent.machine.network.file_server import ClientConnection, ConnectionLimiter, TcpListener
-from nodeagent.machine.network.resolver import Endpoint
 
 MAX_PARALLEL_QUERIES = 64  # over UDP and TCP together
 QUERY_TIMEOUT_S = 5.0  # for a query and its response; Consul responds in milliseconds, or never
@@ -37,7 +36,7 @@ class DnsRelay:
     """Listens for UDP and TCP on at most one address."""
 
     def __init__(
-        self, consul: Callable[[], Endpoint], port: int = port_numbers.CONSUL_DNS_PORT
+        self, consul: Callable[[], resolver.Endpoint], port: int = port_numbers.CONSUL_DNS_PORT
     ) -> None:
         """`consul` returns Consul's DNS endpoint; it is called again for each query."""
         self._consul = consul
@@ -96,7 +95,11 @@ class DnsRelay:
                     self._limiter.serve(client[0], consul, handler)
 
     def _answer_datagram(
-        self, listener: socket.socket, sender: Endpoint, query: bytes, client: ClientConnection
+        self,
+        listener: socket.socket,
+        sender: resolver.Endpoint,
+        query: bytes,
+        client: ClientConnection,
     ) -> None:
         # There is no response to an invalid query, or while Consul is down.
         with contextlib.suppress(ValueError, HostError, dns.exception.DNSException):

@@ -26,8 +26,7 @@ from nodeagent.core import json_text, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.linux.proc_net import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
-from nodeagent.machine.process import subprocesses
-from nodeagent.machine.process.subprocesses import run
+from nodeagent.machine.process.subprocesses import run, systemd_run_command
 
 WATCH_RETRY_S = 5  # before listening again after an error
 STOP_CHECK_INTERVAL_S = 60  # how often a watcher checks whether it has to stop
@@ -142,12 +141,12 @@ class LocalNetwork:
     def kill_connections(self, address: str, port: int) -> None:
         """Run ss(8) in a transient unit, because the agent has no network privileges itself."""
         kill = ("ss", "--kill", "--tcp", "--numeric", "dst", address, "sport", "=", f":{port}")
-        run(*subprocesses.systemd_run_command(*kill, options=("--wait", "--pipe")))
+        run(*systemd_run_command(*kill, options=("--wait", "--pipe")))
 
     def show(self, *command: str) -> str:
         """It needs a transient unit, too."""
         options, quiet = ("--wait", "--pipe"), ("LogLevelMax=notice",)
-        return run(*subprocesses.systemd_run_command(*command, options=options, properties=quiet))
+        return run(*systemd_run_command(*command, options=options, properties=quiet))
 
     def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
         from nodeagent.machine.network import port_probe

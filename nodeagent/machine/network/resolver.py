@@ -17,9 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
-from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.linux.mtime_cache import MtimeCache
 from nodeagent.machine.process.subprocesses import run
 
 if TYPE_CHECKING:
@@ -29,7 +27,7 @@ if TYPE_CHECKING:
 LIFETIME_S = 3.0  # of one query, over all servers that are tried
 CONSUL = ("127.0.0.1", port_numbers.CONSUL_DNS_PORT)
 # Where there is no systemd-resolved, Consul answers there instead; see agent/steps/dns.py.
-CONSUL_LINK_LOCAL = (DNS_ADDRESS, 53)
+CONSUL_LINK_LOCAL = (port_numbers.DNS_ADDRESS, 53)
 
 _IP_UNICAST_IF = 50  # linux/in.h; Python has no name for it
 _RESOLVED = "org.freedesktop.resolve1"
@@ -41,7 +39,7 @@ _RESOLVED_STATE = (
     mtime_cache.invocation_link("systemd-resolved.service"),
     mtime_cache.GENERATOR_DIRECTORY,
 )
-_BUSCTL_OUTPUTS: MtimeCache[str] = MtimeCache()
+_BUSCTL_OUTPUTS: mtime_cache.MtimeCache[str] = mtime_cache.MtimeCache()
 
 
 Endpoint = tuple[str, int]  # an address and a port

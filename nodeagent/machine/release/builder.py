@@ -32,7 +32,6 @@ from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.linux.files import LocalFiles, replacing
 from nodeagent.machine.release import check_before_start, release_file
-from nodeagent.machine.release.release_file import PROCESSORS
 
 log = logging.getLogger(__name__)
 
@@ -158,9 +157,10 @@ def build(package: PackageContents, processor: str, file: Path, cache: Path) -> 
 
 
 def _check_processor(processor: str) -> None:
-    if processor not in PROCESSORS:
+    if processor not in release_file.PROCESSORS:
+        supported = " and ".join(release_file.PROCESSORS)
         raise UsageError(
-            f"nodeagent builds its program for {' and '.join(PROCESSORS)}, not for {processor}: "
+            f"nodeagent builds its program for {supported}, not for {processor}: "
             "name a file for that processor with --program FILE, or use user-data with "
             "agent.package"
         )
@@ -294,9 +294,8 @@ def run_pip(command: Sequence[str], requirements: Sequence[str], scratch: Path) 
     if not requirements:
         return []
     directory = tempfile.mkdtemp(dir=scratch)
-    file = Path(
-        f"{directory}.txt"
-    )  # pip takes hashes only from a file, and then demands them of all
+    # pip accepts hashes only in a requirements file, and then requires one for every package.
+    file = Path(f"{directory}.txt")
     file.write_text("\n".join(requirements), "utf-8")
     options = ["--no-deps", "--quiet", "--no-input", "--disable-pip-version-check"]
     _run_tool(
