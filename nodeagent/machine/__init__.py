@@ -1,7 +1,7 @@
-"""Everything outside the program, with a folder for each system: the only code with side effects.
+"""Adapters for all external systems, with a folder for each. No other code has side effects.
 
-A protocol says what an adapter does, and is all that a step knows of it; `Host` in protocols.py has
-one for each system. tests/contract runs the same tests on each adapter and on its stand-in.
+Each adapter implements a protocol, and steps depend only on that protocol. `Host` in protocols.py
+holds one adapter for each system. tests/contract runs the same tests on each adapter and its fake.
 """
 
 import warnings

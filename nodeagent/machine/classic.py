@@ -1,4 +1,4 @@
-"""The adapters that only a classic Swarm needs: its managers' API, and its Engines' gossip."""
+"""Adapters for classic Swarm: the managers' API, and the gossip protocol of the Engines."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ManagerInfo
 
-# -- Queries the managers of a classic Swarm, which serve the Docker API on a port of their own.
+# -- Manager API
 #
-# A manager requires mutual TLS. This node presents the certificate of its Engine's port
-# (`agent/classic/port.py`), and checks the manager's address against its
-# certificate.
+# A manager serves the Docker API on its own port, and requires mutual TLS. This node presents the
+# certificate of its Engine's port (`agent/classic/port.py`), and checks the manager's address
+# against the manager's certificate.
 
 TIMEOUT_S = 5
 MAX_BYTES = 1 << 23  # of a response; about 8,000 nodes
@@ -24,7 +24,7 @@ NODE_STATUS_LABEL = "  └ Status"  # docker/swarm cluster/swarm/cluster.go, Inf
 
 
 class SwarmManager:
-    """Any node's manager, by its address; `tls` is the directory with this node's certificate."""
+    """A client for the manager on any node; `tls` is the directory of this node's certificate."""
 
     def __init__(self, tls: Path = paths.ENGINE_TLS) -> None:
         self._authorities = tls / paths.ENGINE_AUTHORITIES.name
@@ -33,7 +33,7 @@ class SwarmManager:
     def info(self, address: str) -> ManagerInfo | None:
         """Return a manager's role and its list of nodes; None if nothing listens.
 
-        Raises HostError if it listens and gives no usable response, also if TLS fails.
+        Raises HostError if the manager listens but returns no usable response, or if TLS fails.
         """
         manager = f"{address}:{port_numbers.CLASSIC_MANAGER_PORT}"
         self._check_own_certificate(manager)
@@ -97,13 +97,13 @@ def _parse_info(info: Any, manager: str) -> ManagerInfo:
     return ManagerInfo(role=role, primary=primary, nodes=nodes)
 
 
-# -- Merges the gossip groups in which a classic Swarm's Engines announce their containers.
+# -- Merging gossip groups
 #
-# When an Engine starts, it joins one other Engine, any that it finds in Consul. If all start at
-# once, they can form several groups that never merge, and containers in one group cannot reach
-# those in another.
+# Engines announce their containers by gossip. When an Engine starts, it joins one arbitrary Engine
+# that it finds in Consul. If all start at once, they can form several groups that never merge, and
+# containers in one group cannot reach those in another.
 #
-# An Engine that is sent another's member list merges it into its own, and responds with its own
+# An Engine that receives a member list merges it into its own, and responds with its own
 # list (hashicorp/memberlist net.go, "push/pull"). The response has the same format as the request,
 # so it can be forwarded unchanged.
 

@@ -31,7 +31,7 @@ class SystemClock:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - _machine_start_s()
 
     def wait(self, timeout_s: float) -> bool:
-        # A wake from before the wait counts, because its event has not been handled yet.
+        # A `wake` before this call also ends the wait, because its event has not been handled yet.
         is_woken = self._woken.wait(timeout_s)
         self._woken.clear()
         return is_woken

@@ -14,7 +14,7 @@ from nodeagent.machine.protocols import Host
 
 _Method = Callable[..., object]  # of an adapter
 
-# The units that steps query in nearly every round. One call of systemctl describes them all.
+# The units that steps query in nearly every round. One systemctl call describes them all.
 _FREQUENT_UNITS = (
     paths.ENGINE_UNIT,
     paths.ENGINE_PORT_UNIT,
@@ -139,7 +139,7 @@ def with_methods(adapter: object, **methods: _Method) -> Any:
 
 
 class _AdapterProxy:
-    """Has the given methods, and delegates all other attributes to an adapter."""
+    """Overrides the given methods, and delegates all other attributes to an adapter."""
 
     def __init__(self, adapter: object, methods: Mapping[str, _Method]) -> None:
         self._adapter = adapter

@@ -1,8 +1,9 @@
 """Builds the `Host` of this machine, with one adapter for each outside system.
 
-The steps, the operations and the agent get a `Host` and import no adapter. Tests give them one with
-the fakes of tests/unit/fakes.py. Importing all adapters is slow, so a command imports this module
-only once it needs it. py-consul and the Docker SDK are imported later still, by the first request.
+The steps, the operations and the agent receive a `Host` and import no adapter. Tests pass a `Host`
+made of the fakes of tests/unit/fakes.py. Importing all adapters is slow, so a command imports this
+module only once it needs it. py-consul and the Docker SDK are imported later still, by the first
+request.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _PKI: Any = OutOfProcess(
     "LocalPki",
     ("authority", "matches", "certificates", "is_request", "is_signed", "is_pair"),
     PKI_PROCESS,
-    # For these methods the helper process does not have to import what handles certificates.
+    # For these methods the helper process does not have to import the X.509 code.
     delegates=dict.fromkeys(("seed", "derive", "unseal"), _SEED_KEYS),
 )
 

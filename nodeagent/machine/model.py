@@ -2,7 +2,7 @@
 
 The protocols in `protocols.py` use these types, so steps and tests need no Docker or Consul
 library. Each type has only the fields that the program uses, with the values of the original: a
-state such as `not-found` or `drain` is what systemd or Docker call it.
+state such as `not-found` or `drain` is spelled as in systemd or Docker.
 
 All are frozen, because steps compare them and the loop caches them. Values that are or may be
 secret are left out of `repr`, because these objects appear in logs and in test failures.
@@ -24,7 +24,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 JsonObject = dict[str, Any]  # from another program's response, or from a file
 
 
-# What adapters call while they work (`alive`), or when something has happened (`wake`).
+# Adapters call it to signal progress (`alive`), or to report an event (`wake`).
 Callback = Callable[[], None]
 
 # A new gossip key is installed on all members first, then used, and the old one removed last.
@@ -55,7 +55,7 @@ class Unit:
     restarts: int = 0  # automatic ones, after the process had exited
     started_at_s: float = 0.0  # when it was last started, by the monotonic clock
     main_started_at_s: float = 0.0  # when its main process started, which is after all ExecStartPre
-    cpu_s: float = 0.0  # processor time used since then; 0 where systemd does not count it
+    cpu_s: float = 0.0  # CPU time used since then; 0 where systemd does not count it
     command: tuple[CommandWord, ...] = ()  # ExecStart, with environment variables expanded
 
     @property
@@ -68,7 +68,7 @@ class Unit:
 
     @property
     def has_failed(self) -> bool:
-        """Whether its last start failed: for good, or with systemd about to try again."""
+        """Whether its last start failed, even if systemd is about to retry."""
         if self.active == "activating":  # perhaps between two starts
             return self.result not in ("", "success")
         return self.active == "failed"
@@ -99,7 +99,7 @@ class SwarmInfo:
     state: str = "inactive"  # inactive | pending | active | error | locked
     node_id: str = ""
     is_manager: bool = False
-    cluster_id: str = ""  # the Swarm's id; a worker's Engine has it only in its certificate
+    cluster_id: str = ""  # the Swarm's id; on a worker it is only in the certificate
     labels: Mapping[str, str] = field(default_factory=dict)  # the Swarm's own; managers only
     nodes: int = 0  # in the whole Swarm; managers only
     error: str = ""  # why it has no contact with its Swarm, such as a missing leader
@@ -107,7 +107,7 @@ class SwarmInfo:
     managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
     data_path_port: int = field(default=0, compare=False)  # VXLAN's; managers only
     certificate_life_s: int = field(default=0, compare=False)  # of new ones; managers only
-    has_stale_error: bool = False  # it is active again, but `docker info` still says `error`
+    has_stale_error: bool = False  # it is active again, but `docker info` still shows `error`
 
 
 @frozen_dataclass
@@ -150,7 +150,7 @@ def effective_options(info: Mapping[str, Any]) -> JsonObject:
         "cluster-advertise": info.get("ClusterAdvertise", ""),
         "registry-mirrors": registry.get("Mirrors") or [],
         "default-runtime": info.get("DefaultRuntime", ""),
-        # The Engine adds `+firewalld` where that runs.
+        # The Engine adds `+firewalld` where firewalld runs.
         "firewall-backend": firewall_driver.partition("+")[0],
         "default-address-pools": address_pools,
     }
@@ -224,7 +224,7 @@ class LogEnd:
 
 @frozen_dataclass
 class SwarmFiles:
-    """What an Engine in a native Swarm has stored below `<data-root>/swarm`."""
+    """The Swarm state that an Engine has stored below `<data-root>/swarm`."""
 
     swarm_id: str
     node_id: str
@@ -253,7 +253,7 @@ class Op:
     session: str = ""  # for lock
 
     def to_json(self) -> JsonObject:
-        """Return it as `PUT /v1/txn` takes it."""
+        """Return the operation in the format of `PUT /v1/txn`."""
         operation: JsonObject = {"Verb": self.verb, "Key": self.key}
         if self.verb in ("set", "cas", "lock"):
             operation["Value"] = base64.b64encode(self.value.encode()).decode()
@@ -360,7 +360,7 @@ class Service:
 
 @frozen_dataclass
 class RegisteredContainer:
-    """A service of one of the owner's containers, as it is registered in Consul."""
+    """A service of one of the user's containers, as it is registered in Consul."""
 
     digest: str  # of its definition
     is_critical: bool  # at least one of its checks is
@@ -391,26 +391,26 @@ class Token:
     secret: Secret | None = None  # what a client sends; None for tokens that Consul listed
 
 
-# -- The names and ids of the services that the agent registers in Consul, and the reserved names.
+# -- Service names and ids
 
 SERVICE_ID_PREFIX = "nodeagent:"  # marks the services that this program registered
-CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # and among them those of containers
-INGRESS_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
+CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # the subset for containers
+INGRESS_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # the subset for the routing mesh
 DEFINITION_DIGEST_KEY = "nodeagent-definition"  # the meta key with the digest of a definition
 # The two services that every node has.
 NODE_SERVICE = "nodeagent"  # its meta describes the node
 ENGINE_SERVICE = "docker-engine"
-MANAGER_SERVICE = "swarm-manager"  # this one is for managers, of both kinds of Swarm
-RESERVED_SERVICE_NAMES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
+MANAGER_SERVICE = "swarm-manager"  # only on managers, in both kinds of Swarm
+RESERVED_SERVICE_NAMES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)
 
 
 def is_published_port_id(service_id: str) -> bool:
-    """Whether this id is of a service that this program registered for a published port."""
+    """Whether this id belongs to a service that this program registered for a published port."""
     return service_id.startswith((CONTAINER_ID_PREFIX, INGRESS_ID_PREFIX))
 
 
 def is_node_service_id(service_id: str) -> bool:
-    """Whether this id is of a service that describes the node itself."""
+    """Whether this id belongs to a service that describes the node itself."""
     return service_id.startswith(SERVICE_ID_PREFIX) and not is_published_port_id(service_id)
 
 
@@ -460,7 +460,7 @@ class FileStatus:
 
 @frozen_dataclass
 class Droplet:
-    """What the provider's metadata service reports about this machine."""
+    """This machine's metadata, from the provider's metadata service."""
 
     region: str  # such as nyc3
     private_address: str  # in its VPC; "" if it is in none
@@ -468,7 +468,7 @@ class Droplet:
 
 @frozen_dataclass
 class TerminationNotice:
-    """An empty `reason` means that the provider has announced nothing."""
+    """The provider's notice that it will stop this machine; `reason` is "" if there is none."""
 
     reason: str = ""
     deadline: float = math.inf  # when the machine may be powered off, in s since 1970

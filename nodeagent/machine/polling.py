@@ -14,10 +14,10 @@ LOCK_INTERVAL_S = 0.1
 
 
 def attempts(clock: Clock, *, interval_s: float, timeout_s: float = math.inf) -> Iterator[float]:
-    """Yield at once, and then after each interval, the seconds that have passed.
+    """Yield the elapsed seconds immediately, and again after each interval.
 
-    The caller leaves the loop when its condition holds. If the loop ends by itself, the timeout has
-    passed:
+    The caller leaves the loop when its condition holds. If the loop runs to its end, the timeout
+    has passed:
 
         for _ in polling.attempts(host.clock, interval_s=0.2, timeout_s=30):
             if host.systemd.unit(name).is_active:
@@ -34,7 +34,7 @@ def attempts(clock: Clock, *, interval_s: float, timeout_s: float = math.inf) ->
 
 @contextlib.contextmanager
 def file_lock(host: Host, path: Path, *, timeout_s: float, on_timeout: HostError) -> Iterator[None]:
-    """Hold the lock on a file for the length of a `with` block, and wait for it if it is taken."""
+    """Hold the lock on a file during a `with` block; wait if another process holds it."""
     for _ in attempts(host.clock, interval_s=LOCK_INTERVAL_S, timeout_s=timeout_s):
         with host.files.try_lock(path) as is_acquired:
             if is_acquired:

@@ -1,27 +1,27 @@
 """Defines `Host`, and a protocol for each system outside the program.
 
-Steps, operations and changes get a `Host`, and reach the machine, the cluster and the network only
-through it. The adapters in the folders here implement the protocols, and `local_host.py` puts
+Steps, operations and changes receive a `Host`, and reach the machine, the cluster and the network
+only through it. The adapters in this package implement the protocols, and `local_host.py` puts
 them together. `tests/unit/fakes.py` simulates a cluster in memory behind the same protocols, and
 `tests/contract` checks that against the real systems. The methods return plain data, which is
 defined in `model.py`.
 
-These rules apply to every method, and an adapter has to keep them:
+These rules apply to every method, and every adapter has to follow them:
 
 - **Errors.** When an outside system fails, the method raises HostError, `from` the library's own
   error. The loop reports it and tries again in its next round.
-- **Absence is not an error.** What does not exist is None, "" or empty. Removing, stopping or
-  deleting what is already gone succeeds, because a change can be applied again after a kill.
-- **Time.** Every call ends by itself. The loop has to feed systemd's watchdog within 60 s
+- **Absence is not an error.** A missing object is returned as None, "" or an empty collection.
+  Removing, stopping or deleting a missing object succeeds, because a change can be applied again
+  after a kill.
+- **Time.** Every call has a timeout. The loop has to feed systemd's watchdog within 60 s
   (`WatchdogSec` of nodeagent.service), so the calls of a step or a change take less than that. A
   call that can take longer calls `alive` while it makes progress.
 - **Queries change nothing.** A method that returns information can be called at any time, in any
   order, and by `plan` on a machine that must stay as it is.
 - **Watches.** A method called `watch…` blocks until `stop` is set, and runs in a background thread.
-  It recovers from errors by itself and keeps watching.
+  It recovers from errors automatically and keeps watching.
 
-Consul's protocol is in `consul/protocol.py`, and those of Docker are in `docker/protocols.py` and
-`machine/docker/protocols.py`.
+Consul's protocol is in `consul/protocol.py`, and Docker's protocols are in `docker/protocols.py`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Files(Protocol):
     """Local files and directories. Writing creates missing parent directories.
 
     Texts are UTF-8. Line endings and invalid bytes survive reading and writing a file, so that the
-    owner's original files can be saved exactly.
+    user's original files can be saved exactly.
     """
 
     def read(self, path: Path) -> str | None:
@@ -69,7 +69,7 @@ class Files(Protocol):
     def write(self, path: Path, text: str, mode: int | None) -> None:
         """Write atomically and durably: whatever happens, the file has the old or the new text.
 
-        `mode` has the permission bits. With None, an existing file keeps its owner and mode, and a
+        `mode` sets the permission bits. With None, an existing file keeps its owner and mode, and a
         new one belongs to root and has 0o644.
         """
 
@@ -104,7 +104,7 @@ class Files(Protocol):
         """
 
     def remove_tree(self, path: Path) -> None:
-        """Remove a file, or a directory with all that is in it.
+        """Remove a file, or a directory with all its contents.
 
         A mount point is emptied, and the directory itself stays.
         """
@@ -116,7 +116,7 @@ class Files(Protocol):
         """Return the disk space available to root on the file system where `path` is or will be."""
 
     def status(self, path: Path) -> FileStatus | None:
-        """Describe what a path leads to; raises HostError soon if its file system hangs."""
+        """Stat a path, following links; raises HostError quickly if its file system hangs."""
 
     def compile(self, directory: Path) -> None:
         """Write the missing bytecode files for the Python modules below a directory.
@@ -138,7 +138,7 @@ class Files(Protocol):
         """Call `wake` once another process has released this lock; never if the file is missing."""
 
     def chroot(self, root: Path) -> None:
-        """Make `root` this process's root directory for the rest of its life.
+        """Make `root` this process's root directory until it exits.
 
         This is for inspecting a machine image. No program of the image is run and no Python module
         is loaded from it, so everything that is needed must be imported beforehand.
@@ -223,7 +223,7 @@ class Systemd(Protocol):
         """Restart a unit; this does not count towards its StartLimit, which is for crash loops."""
 
     def reload_unit(self, name: str) -> None:
-        """Have a unit's process read its configuration again."""
+        """Make a unit's process reload its configuration."""
 
     def enable(self, name: str) -> None:
         """Start a unit at every boot from the next one on."""
@@ -235,7 +235,7 @@ class Systemd(Protocol):
         """No longer start a unit at boot, but leave it running if it is."""
 
     def daemon_reload(self) -> None:
-        """Have systemd read its unit files again."""
+        """Make systemd reload its unit files."""
 
     def reboot(self) -> None:
         """Request a reboot and return at once."""
@@ -244,7 +244,7 @@ class Systemd(Protocol):
         """Return the last lines that a unit's processes wrote in this boot, the newest last."""
 
     def execute(self, *command: str) -> str:
-        """Run a program and return its output; raises HostError, with that, if it fails."""
+        """Run a program and return its output; raises HostError with its message if it fails."""
 
     def watch(self, name: str, wake: Callback, stop: Event) -> None:
         """Block until `stop`, and call `wake` when the unit's process has started or exited."""
@@ -273,7 +273,7 @@ class Resolver(Protocol):
         """
 
     def resolves(self, name: str) -> bool:
-        """Whether the C library soon finds an address for a full name, as it does for programs."""
+        """Whether the C library resolves a fully qualified name within a short timeout."""
 
     def routing_domains(self, interface: str) -> tuple[str, ...]:
         """Return the domains that systemd-resolved routes to Consul through this interface.
@@ -286,7 +286,7 @@ class HostNetwork(Protocol):
     """This machine's network interfaces, routing rules and sockets."""
 
     def interfaces(self) -> tuple[Interface, ...]:
-        """List the IPv4 addresses, each with its interface: one with two addresses comes twice."""
+        """List the IPv4 addresses, each with its interface, which can appear more than once."""
 
     def hostname(self) -> str:
         """Return the host name without its domain, in lower case: the node's name everywhere."""
@@ -300,7 +300,7 @@ class HostNetwork(Protocol):
     def listening_cgroups(self, port: int, protocol: str) -> tuple[str, ...]:
         """Return the cgroups whose sockets listen on a port; `protocol` is `tcp` or `udp`.
 
-        The kernel tells them from Linux 5.8 on, and only with cgroup v2.
+        The kernel reports them from Linux 5.8 on, and only with cgroup v2.
         """
 
     def can_connect(self, endpoint: str) -> bool:
@@ -414,18 +414,18 @@ class Pki(Protocol):
 class RemoteSession(Protocol):
     """A script that runs on another machine until it is closed, or until this process ends.
 
-    It reads an empty line every `ssh_login.SESSION_KEEPALIVE_S`, and so can tell that this computer
-    has gone to sleep or lost its network.
+    It receives an empty line every `SESSION_KEEPALIVE_S` (ssh/login.py), and so can detect that
+    this computer has gone to sleep or lost its network.
     """
 
     def ask(self, *, timeout_s: float) -> str:
         """Send it the line `?`, and return the next line that it prints.
 
-        Raises HostError if it has ended, could not be started, or prints none in time.
+        Raises HostError if it has ended, could not be started, or prints no line in time.
         """
 
     def close(self) -> None:
-        """Close its standard input, and wait a moment for its end."""
+        """Close its standard input, and wait briefly for it to exit."""
 
 
 class RemoteShell(Protocol):
@@ -444,7 +444,7 @@ class RemoteShell(Protocol):
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float
     ) -> RemoteResult:
-        """As `run`, but a script that fails is no error: the result has its exit code."""
+        """Like `run`, but a failed script is not an error: the result contains its exit code."""
 
     def attach(
         self,
@@ -456,7 +456,7 @@ class RemoteShell(Protocol):
     ) -> int:
         """Run a script whose output goes straight to the user, or to a file; return its exit code.
 
-        It has no time limit. Raises LoginError when there is no session, or it breaks off.
+        It has no time limit. Raises LoginError if the session cannot be opened or is interrupted.
         """
 
     def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
@@ -469,9 +469,9 @@ class RemoteShell(Protocol):
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
 
     def replace_host_key(self, machine: str) -> list[str]:
-        """Trust the key that the machine has now, not the known one; return the changed files.
+        """Replace the known host key with the machine's current key; return the changed files.
 
-        Raises HostError if it does not answer, or if the user lets ssh accept no new keys.
+        Raises HostError if it does not answer, or if the user's SSH configuration forbids new keys.
         """
 
     def forget_host_key(self, machine: str) -> None:

@@ -1,4 +1,4 @@
-"""The provider's metadata service: what it says of the machine, and its termination notices."""
+"""Reads this machine's metadata and termination notices from the provider's metadata service."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.model import Droplet, TerminationNotice
 
-# -- Queries DigitalOcean's metadata service.
+# -- DigitalOcean metadata
 #
 # The service responds with one JSON object, which includes the user-data. Time and size are
 # limited: on another cloud, or on none, anything may respond at this address, and must not delay
@@ -81,10 +81,10 @@ class MetadataService:
 def _parse_droplet(metadata: Any) -> Droplet:
     """Parse the service's response (https://docs.digitalocean.com/reference/api/metadata/).
 
-    Raises ValueError when it has another form.
+    Raises ValueError if the response has a different format.
 
     Only `private` is a network of the droplet's own: the public interface's anchor address
-    receives what is sent to a reserved IP, which may be another droplet's tomorrow.
+    receives what is sent to a reserved IP, which can be reassigned to another droplet.
     """
     match metadata:
         case {"region": str(region), "interfaces": {**interfaces}}:
@@ -101,17 +101,17 @@ def _parse_droplet(metadata: Any) -> Droplet:
             raise ValueError("it names a private interface without an IPv4 address")
 
 
-# -- Polls the metadata services of AWS, Google Cloud and Azure for termination notices.
+# -- Termination notices
 #
-# Paths, headers, values and times are those of the providers' manuals and of their public clients,
-# such as Amazon's ECS agent for `spot/instance-action`. None has been tried on a provider's
-# machine.
+# AWS, Google Cloud and Azure are polled. Paths, headers, values and times are taken from the
+# providers' manuals and of their public clients, such as Amazon's ECS agent for
+# `spot/instance-action`. None has been tested on a provider's machine.
 
 TIMEOUT_S = 2.0
 # Azure enables Scheduled Events at the first request, and may take two minutes to answer that
 # (learn.microsoft.com/azure/virtual-machines/linux/scheduled-events).
 FIRST_AZURE_TIMEOUT_S = 130.0
-# Google's notice has no time in it. The machine is powered off this long after the shutdown begins,
+# Google's notice contains no time. The machine is powered off this long after the shutdown begins,
 # by default at once (cloud.google.com/compute/docs/instances/spot#preemption-process).
 GOOGLE_NOTICE_S = 30
 MAX_NOTICE_BYTES = 1 << 16
@@ -190,7 +190,7 @@ class TerminationNoticePoller:
         return {"TRUE": preempted, "FALSE": TerminationNotice()}[value]
 
     def _poll_azure(self) -> TerminationNotice:
-        """Return the earliest event. The list also has the events of the group's other machines."""
+        """Return the earliest event. The list includes events of the group's other machines."""
         header = {"Metadata": "true"}
         path = "/metadata/scheduledevents?api-version=2020-07-01"
         text = self._get_required(path, header, timeout_s=self._azure_timeout_s)

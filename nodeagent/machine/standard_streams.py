@@ -1,7 +1,7 @@
 """Prepares the standard streams, whatever their state and the locale.
 
-cli.py calls this before anything is printed. It also checks here whether an error came from writing
-to standard output: that is not a bug, and has its own message.
+cli.py calls this before anything is printed. It also uses this module to check whether an error
+came from writing to standard output: that is not a bug, and has its own message.
 
 All text leaves the program through these streams, so this is where control characters are removed.
 It is also where errors and warnings are wrapped for a terminal, whoever prints them.
@@ -65,7 +65,7 @@ def prepare(wrap_errors: Wrap | None = None) -> None:
 
 
 def terminal_size(stream: TextIO) -> os.terminal_size:
-    """Return the size of this stream's terminal, or else 80 by 24; $COLUMNS goes before both."""
+    """Return the size of this stream's terminal, or else 80 by 24; $COLUMNS overrides both."""
     columns, lines = 0, 0
     with contextlib.suppress(OSError):
         columns, lines = os.get_terminal_size(stream.fileno())
@@ -93,14 +93,14 @@ class _SanitizedStream:
         shown = sanitize(text)
         if self._wrap is not None:
             shown = self._wrap(shown, terminal_size(self._stream).columns)
-        self._unless_closed(lambda: self._stream.write(shown))
+        self._interrupt_if_closed(lambda: self._stream.write(shown))
         return len(text)
 
     def flush(self) -> None:
-        self._unless_closed(lambda: self._stream.flush())
+        self._interrupt_if_closed(lambda: self._stream.flush())
 
-    def _unless_closed(self, write: Callable[[], object]) -> None:
-        """If the reader of a changing command has gone, interrupt it, and write to stderr."""
+    def _interrupt_if_closed(self, write: Callable[[], object]) -> None:
+        """Call `write`. If the reader is gone during `interruptions`, interrupt and use stderr."""
         try:
             write()
         except OSError as error:
@@ -144,7 +144,7 @@ class _Interruptions:
     """In its `with` block, SIGTERM, SIGHUP and a closed output raise KeyboardInterrupt, once."""
 
     def __init__(self) -> None:
-        self._handlers: dict[int, Any] = {}  # those from before
+        self._handlers: dict[int, Any] = {}  # the previous handlers
         self._has_ended = False
         self._wakeup_writer = -1
 

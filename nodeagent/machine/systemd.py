@@ -1,7 +1,8 @@
 """Controls the service manager with systemctl, journalctl and its notification socket.
 
-The protocol `Systemd` in machine/protocols.py says what each method does. Those that only enable or
-disable units also work in a chroot, where no systemd runs.
+The protocol `Systemd` in machine/protocols.py documents the methods. Methods that only enable or
+disable units also work in a chroot, where no systemd runs. `diagnose` runs `systemctl show` through
+its own probes, and shares the parsers in this module.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
 START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most
-# Each poll starts a program, which on a slow machine takes processor time from the unit.
+# Each poll starts a program, which on a slow machine takes CPU time from the unit.
 POLL_BACKOFF_FACTOR = 10  # the pause is at least this many times the duration of the poll
 MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
-NO_WATCHDOG_TIMEOUT_S = 180  # systemctl's own for a reload
+NO_WATCHDOG_TIMEOUT_S = 180  # systemctl's own timeout for a reload
 SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of its own
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
@@ -73,7 +74,7 @@ class _MountTable:
         self._changes = 0
 
     def version(self) -> int:
-        """Return a number that differs after any mount or unmount; always, if that is unknown."""
+        """Return a number that changes after any mount or unmount; on every call if poll fails."""
         with self._lock:
             if self._poll is None:
                 self._changes += 1
@@ -125,10 +126,10 @@ class SystemdManager:
     def _show_cached(self, *names: str) -> Mapping[str, str]:
         links = [mtime_cache.invocation_link(name, self._units_directory) for name in names]
         watched_paths = [self._units_directory, *self._reload_paths, *links]
-        return _UNIT_CACHE.get_many(names, watched_paths, self._show, self._paths_that_show_change)
+        return _UNIT_CACHE.get_many(names, watched_paths, self._show, self._paths_to_watch)
 
-    def _paths_that_show_change(self, name: str, output: str) -> Sequence[Path]:
-        """Return the paths of which one is modified when the unit changes; none if it is changing.
+    def _paths_to_watch(self, name: str, output: str) -> Sequence[Path]:
+        """Return the paths to watch for a change of the unit; none while it is changing state.
 
         Each container is a unit, too, so the directory of all links changes often. A service that
         runs or is not installed depends only on its own link. Other units need the directory: a
@@ -288,7 +289,7 @@ class SystemdManager:
         return values.get(key, ""), pause_s
 
     def _wait_for_start(self, name: str, stop: threading.Event) -> bool:
-        """Poll until a unit has started, as no event signals that; return whether it had not."""
+        """Poll until a unit has started, as no event signals that; return whether it waited."""
         deadline = time.monotonic() + START_TIMEOUT_S
         was_starting = False
         while time.monotonic() < deadline:
@@ -339,9 +340,9 @@ def _are_mounts_stable(mounts: Iterable[DiskMount]) -> bool:
 
 
 def _timeout_s(*, with_watchdog_s: float) -> float:
-    """Return how long a change may take that is slow on a busy machine.
+    """Return the timeout for a change that is slow on a busy machine.
 
-    The agent has to notify its watchdog, and tries again in the next round. A verb such as
+    The agent has to notify its watchdog, and tries again in the next round. A command such as
     `install` or `reset` has no next round, so it waits longer.
     """
     return with_watchdog_s if "WATCHDOG_USEC" in os.environ else NO_WATCHDOG_TIMEOUT_S
@@ -391,7 +392,7 @@ def _files_of_command(output: str) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=16)
 def _build_unit(output: str, texts: tuple[tuple[str, str], ...]) -> Unit:
-    """`texts` has the path and the text of each of the unit's files."""
+    """Build a unit from `systemctl show`; `texts` contains each file's path and text."""
     values, _ = parse_properties(output)
     started_us = int(values["InactiveExitTimestampMonotonic"] or 0)
     process_us = int(values["ExecMainStartTimestampMonotonic"] or 0)
@@ -413,9 +414,9 @@ def _build_unit(output: str, texts: tuple[tuple[str, str], ...]) -> Unit:
     )
 
 
-# -- Parses what `systemctl show` prints.
+# -- Unit properties
 
-#: A unit's properties as names and values. Some, such as ExecStartPre, can come more than once.
+#: A unit's properties as names and values. Some, such as ExecStartPre, can occur more than once.
 ShownUnit = list[tuple[str, str]]
 
 
@@ -457,7 +458,7 @@ def parse_exec_start(
     drop_ins = values["DropInPaths"].split()
 
     def file_with(setting: str) -> str:
-        """Return the last drop-in with a line that begins so, or else the unit's own file."""
+        """Return the last drop-in with a line matching `setting`, or else the unit's own file."""
         found = [path for path in drop_ins if re.search(f"^{setting}", files.get(path, ""), re.M)]
         return found[-1] if found else values["FragmentPath"]
 
@@ -512,7 +513,7 @@ def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, CommandWord
     return variables
 
 
-# -- Finds which disks are mounted where, or are configured to be, from systemd's mount units.
+# -- Mount units
 
 MOUNT_PROPERTIES = (
     "LoadState",
@@ -524,7 +525,7 @@ MOUNT_PROPERTIES = (
     "ActiveEnterTimestampMonotonic",
 )
 MOUNTINFO = "/proc/self/mountinfo"  # the SourcePath of a mount that no file configures
-UDEV = Path("/run/udev/data")  # what udev knows of each device, by its number
+UDEV = Path("/run/udev/data")  # udev's properties of each device, by device number
 
 
 def possible_mount_points(path: Path) -> Sequence[Path]:

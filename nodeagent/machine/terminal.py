@@ -1,4 +1,4 @@
-"""The terminal: what it supports, a question before a verb's changes, and progress in place."""
+"""Terminal support: capabilities, full-screen output, confirmation prompts and progress rows."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from nodeagent.core.control_characters import trusted
 from nodeagent.core.errors import RefusedError
 from nodeagent.machine import standard_streams
 
-# -- Detects what the terminal supports, and draws full-screen for `nodeagent status --watch`.
+# -- Capabilities and full-screen output
 #
-# `Screen` uses the terminal's alternate screen, as editors do. The normal screen, with all that was
-# printed before, is restored at the end, however the program ends.
+# `Screen`, which `nodeagent status --watch` draws on, uses the terminal's alternate screen, as
+# editors do. The normal screen, with all that was printed before, is restored at the end, however
+# the program ends.
 
 # https://invisible-island.net/xterm/ctlseqs/ctlseqs.html
 ENTER_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l"  # and hide the cursor
@@ -86,14 +87,14 @@ class Screen:
         sys.stdout.flush()
 
 
-# -- Asks on a terminal before a verb does what cannot be undone.
+# -- Confirmation
 
 
 def confirm(question: str, *, is_confirmed: bool) -> None:
     """Ask `question`, and raise RefusedError unless the answer is yes.
 
-    `is_confirmed` is the verb's flag `--yes`. A script, whose standard input is no terminal, is
-    not asked.
+    Commands call this before an irreversible change. `is_confirmed` is their flag `--yes`. Nothing
+    is asked if standard input is not a terminal, as in a script.
     """
     if is_confirmed or not can_ask():
         return
@@ -109,19 +110,19 @@ def can_ask() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-# -- Shows progress in place on a terminal: a row for each machine, which is drawn again.
+# -- Progress rows
 
 
 class ProgressRows:
-    """The rows at the end of standard output. Its callers must not call it at the same time.
+    """One row for each machine at the end of standard output, redrawn in place. Not thread-safe.
 
-    It erases nothing but its own rows. After any other output they stay as they are, and new rows
-    begin below that. So do they when the window is resized, or has no room for more.
+    It erases nothing but its own rows. After any other output the rows stay as they are, and new
+    rows begin below that output. The same happens when the window is resized or is full.
     """
 
     def __init__(self) -> None:
         self._rows: dict[str, str] = {}  # by the machine's name
-        self._drawn_after: object = None  # what `_surroundings` was when they were drawn
+        self._drawn_after: object = None  # what `_screen_state` was when they were drawn
 
     def show(self, machine: str, text: str) -> None:
         """Replace the machine's row, or add one; `text` may have several lines."""
@@ -129,15 +130,15 @@ class ProgressRows:
         rows = {**self._rows, machine: text}
         height = _height(self._rows, size.columns)
         erase = trusted(f"\x1b[{height}A{CLEAR_BELOW}")  # CUU moves the cursor up
-        if self._drawn_after != _surroundings() or _height(rows, size.columns) >= size.lines:
+        if self._drawn_after != _screen_state() or _height(rows, size.columns) >= size.lines:
             rows, erase = {machine: text}, ""
         sys.stdout.write(erase + "".join(f"{row}\n" for row in rows.values()))
         sys.stdout.flush()
         self._rows = rows
-        self._drawn_after = _surroundings()
+        self._drawn_after = _screen_state()
 
 
-def _surroundings() -> object:
+def _screen_state() -> object:
     return standard_streams.count_writes(), standard_streams.terminal_size(sys.stdout)
 
 

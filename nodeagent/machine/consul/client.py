@@ -2,8 +2,8 @@
 
 `LocalConsul` implements the protocol `ConsulAgent` (machine/consul/protocol.py), which documents
 its methods. Every request goes through `_call`, which chooses the token, sets the timeout, and
-converts errors to HostError. sdk.py sets up the library, the last part converts services, and
-machine/consul/responses.py parses the responses that `diagnose` reads, too.
+converts errors to HostError. sdk.py sets up the library, and responses.py parses the responses that
+`diagnose` also reads.
 
 tests/contract/test_consul.py runs the same tests on a real Consul and on the fake.
 """
@@ -67,9 +67,12 @@ GOSSIP_CONNECT_TIMEOUT_S = 0.3  # short, because it is tried in every round with
 RPC_CONNECT_TIMEOUT_S = 3.0  # long enough for a lost packet to be retransmitted
 
 ANONYMOUS_SECRET = "anonymous"  # the well-known SecretID of Consul's anonymous token
-POLICY_PREFIX = "nodeagent "  # the description of our policies is this, and the rules' digest
+POLICY_PREFIX = "nodeagent "  # in our policies' descriptions, followed by the rules' digest
 
 
+# The step `services` compares the registered services with the desired services, including their
+# checks. Consul does not return how a check was defined, so the definition is stored in the
+# service's metadata, under this key.
 CHECK_META_KEY = "nodeagent-check"
 
 
@@ -91,7 +94,7 @@ class LocalConsul:
         self._tokens = tokens
         self._config = config
         self._port = port
-        self._check_outputs: dict[str, str] = {}  # the last one of each TTL check, by service id
+        self._check_outputs: dict[str, str] = {}  # each TTL check's last output, by service id
 
     @functools.cached_property
     def _connections(self) -> ConsulConnections:
@@ -131,7 +134,7 @@ class LocalConsul:
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise HostError("read", self._tokens, error) from error
 
-    # -- this agent, and the members of its gossip pool
+    # -- Agent and gossip pool
 
     def self(self) -> ConsulSelf | None:
         try:
@@ -189,10 +192,10 @@ class LocalConsul:
                 raise
 
     def reload(self) -> None:
-        """Have Consul read its files again, and use a new agent token at once.
+        """Make Consul reload its files, and use a new agent token immediately.
 
-        A reload picks up the token, but Consul 1.8 waits minutes before it retries what was refused
-        with the old one. Setting the token through the API makes it retry at once.
+        A reload picks up the token, but Consul 1.8 waits minutes before it retries requests that
+        were refused with the old token. Setting the token through the API makes it retry at once.
         """
         with self._call("reload", "recovery") as client:
             client.agent.reload()
@@ -209,7 +212,7 @@ class LocalConsul:
             }
             keyring_calls[action](key.reveal())
 
-    # -- the catalog: nodes and their services
+    # -- Catalog
 
     def nodes(self) -> Mapping[str, str]:
         return {node["Node"]: node["Address"] for node in self._catalog_nodes()}
@@ -261,7 +264,7 @@ class LocalConsul:
             _, entries = client.health.service(service, passing=only_passing)
         return [entry for entry in entries if entry["Service"]["Service"] == service]
 
-    # -- Raft: which servers are voters
+    # -- Raft
 
     def min_quorum(self) -> int:
         with self._call("read the autopilot's settings of") as client:
@@ -270,8 +273,8 @@ class LocalConsul:
 
     def set_min_quorum(self, servers: int) -> None:
         with self._call("set the autopilot's min_quorum of") as client:
-            # Consul resets every setting that is left out, and py-consul's call can send only
-            # those that it knows.
+            # Consul resets every setting that is left out, and py-consul's call can send only the
+            # settings that it knows.
             settings = client.operator.autopilot_configuration()
             settings["MinQuorum"] = servers
             client.put_json("operator/autopilot/configuration", settings)
@@ -288,8 +291,8 @@ class LocalConsul:
     def raft(self) -> Raft:
         """Read this server's own statistics.
 
-        Consul returns anything else about Raft, such as the servers' names, only once it has
-        heard from a leader since its start. That holds for stale reads, too.
+        Consul returns other Raft data, such as the servers' names, only after it has heard from a
+        leader since it started. This also applies to stale reads.
         """
         with self._call("ask for the raft of", "recovery") as client:
             stats = responses.raft_stats(client.agent.self())
@@ -301,7 +304,7 @@ class LocalConsul:
             peers=tuple(RaftPeer(server.id, server.address, server.address) for server in voters),
         )
 
-    # -- direct connections to other nodes
+    # -- Probes of other nodes
 
     def is_rpc_port_open(self, address: str) -> bool:
         rpc = (address, port_numbers.CONSUL_RPC_PORT)
@@ -330,7 +333,7 @@ class LocalConsul:
         handshake = OutOfProcess(module, "TlsHandshake", process=PKI_PROCESS)
         return str(handshake.certificate_error(self._config, address, name))
 
-    # -- keys and sessions
+    # -- Keys and sessions
 
     def get(self, *prefixes: str) -> Entries:
         with self._call(f"read {prefixes[0]} from") as client:
@@ -383,13 +386,13 @@ class LocalConsul:
         A blocking query returns on any change below the prefix, so the results are compared. The
         first response, and the first after an outage, have nothing to be compared with.
         """
-        index = None  # of the last response; Consul holds the next query until it has a higher one
+        index = None  # of the last response; the next query blocks until the index is higher
         known: dict[str, int] | None = None
         token = ""  # of the last query
         while not stop.is_set():
             try:
                 last_token, token = token, self._read_token("token")
-                if token != last_token:  # the last response may lack keys that this one may read
+                if token != last_token:  # the new token may be allowed to read more keys
                     index = None
                 with self._call(f"watch {prefix} in") as client:
                     index, pairs = client.kv.get(
@@ -407,7 +410,7 @@ class LocalConsul:
                 on_change(frozenset(key for key, _index in known.items() ^ current.items()))
             known = current
 
-    # -- this node's services
+    # -- This node's services
 
     def services(self) -> Mapping[str, Service]:
         """A service that has lost its check is returned without one, and is registered again."""
@@ -476,8 +479,9 @@ class LocalConsul:
         """Read this node's token; if Consul does not have it, read the anonymous token.
 
         The first leader of a cluster creates the servers' token, and then the anonymous one (consul
-        agent/consul/leader.go, `initializeACLs`). If the anonymous one is missing, it is too early
-        to know. If it exists, ours is read again: the leader may have created both in between.
+        agent/consul/leader.go, `initializeACLs`). If the anonymous token is missing, it is too
+        early to know. If it exists, this node's token is read again: the leader may have created
+        both in between.
         """
         is_known = self._token_exists()
         if is_known is not False:
@@ -588,9 +592,9 @@ def _is_not_found(error: HostError) -> bool:
 
 
 def _is_conflict(error: HostError) -> bool:
-    """Whether a transaction was refused because a key is not as it expects.
+    """Whether a transaction was refused because a check on a key failed.
 
-    A transaction that the token does not allow is a 409 as well.
+    Consul also returns 409 for a transaction that the token does not allow.
     """
     is_forbidden = "Permission denied" in error.cause
     return error_status(error.__cause__) == http.client.CONFLICT and not is_forbidden
@@ -615,11 +619,7 @@ def _policy_rules(policy: Policy) -> JsonObject:
     return rules
 
 
-# -- Converts this node's services to Consul's registrations, and parses Consul's lists of services.
-#
-# The services step compares the registered services with the desired ones, including their checks.
-# Consul does not return how a check was defined, so the definition is stored in the service's meta,
-# under CHECK_META_KEY.
+# -- Service registrations
 
 
 def _register_arguments(service: Service) -> JsonObject:
@@ -665,8 +665,8 @@ def parse_service(entry: JsonObject) -> Service:
 def services_by_node(entries: Iterable[JsonObject], name: str) -> dict[str, Service]:
     """Parse `GET /v1/catalog/service/NAME`, where the same fields have other names.
 
-    Only the service that a node's own nodeagent registers is returned. Others can register more of
-    the same name on that node, under other ids.
+    Only the service that a node's own nodeagent registers is returned. Other programs can register
+    services with the same name on that node, under other ids.
     """
     services = {}
     for entry in entries:

@@ -1,7 +1,7 @@
 """The protocol of the local Consul agent: the requests that the program makes to Consul.
 
-The adapter is `client.py`, and the tests' stand-in is `FakeConsul`. The rules for all
-protocols (timeouts, errors, absent things) are in `protocols.py`.
+The adapter is in `client.py`, and the tests use `FakeConsul`. The rules for all protocols
+(timeouts, errors, missing objects) are in `machine/protocols.py`.
 
 The calls differ in what they need from the cluster, and an adapter must preserve the difference:
 
@@ -37,14 +37,14 @@ from nodeagent.machine.model import (
     Token,
 )
 
-#: Gets the keys that have changed; None if they are not known.
+#: Receives the keys that have changed; None if they are not known.
 KeysCallback = Callable[[frozenset[str] | None], None]
 
 
 class ConsulAgent(Protocol):
     """The local Consul agent's HTTP API."""
 
-    # The agent and the gossip pool
+    # -- Agent and gossip pool
 
     def self(self) -> ConsulSelf | None:
         """Describe the agent; None when nothing listens on its port.
@@ -57,32 +57,32 @@ class ConsulAgent(Protocol):
         """Return the leader's `ip:port`; "" when Consul has none."""
 
     def members(self) -> tuple[Member, ...]:
-        """List the gossip pool, dead members included, but not those that left for good."""
+        """List the gossip pool, including failed members but not members that have left."""
 
     def join(self, address: str) -> None:
         """Join the gossip pool of the node at this address."""
 
     def leave(self) -> None:
-        """Leave the cluster for good: a server gives up its vote. The agent's process exits."""
+        """Leave the cluster permanently: a server gives up its vote. The agent's process exits."""
 
     def force_leave(self, name: str) -> None:
         """Mark a failed member as having left, which removes a server's vote.
 
         `min_quorum` does not prevent this. An unknown member is not an error, and a member that is
-        alive rejoins by itself.
+        alive rejoins automatically.
         """
 
     def reload(self) -> None:
-        """Have the agent read its gossip key, its tokens and its certificates again."""
+        """Make the agent reload its gossip key, tokens and certificates."""
 
-    # Raft: the servers' quorum
+    # -- Raft
 
     def voters(self) -> Mapping[str, str]:
         """Return the names of the servers that have a vote, by their node ids.
 
         These can be fewer than the servers in the gossip pool. Consul finds the names by the
-        servers' addresses, so a new machine can be listed under the name of one that had its
-        address before.
+        servers' addresses, so a new machine can be listed under the name of the machine that
+        previously had its address.
         """
 
     def raft(self) -> Raft:
@@ -100,13 +100,13 @@ class ConsulAgent(Protocol):
     def set_min_quorum(self, servers: int) -> None:
         """Set the autopilot's `MinQuorum` and keep its other settings."""
 
-    # Probes of other nodes
+    # -- Probes of other nodes
 
     def is_rpc_port_open(self, address: str) -> bool:
         """Whether a server's RPC port accepts connections at this address.
 
-        A server that is cut off from gossip can still answer there, which shows that it is not
-        gone.
+        A server that is cut off from gossip can still answer there, which shows that it still
+        exists.
         """
 
     def probe_gossip(self, address: str) -> str:
@@ -123,7 +123,7 @@ class ConsulAgent(Protocol):
         cases: the certificates are valid, or nothing answers.
         """
 
-    # The catalogue: nodes, services and their checks
+    # -- Nodes, services and checks
 
     def nodes(self) -> Mapping[str, str]:
         """Return the address of every node in the catalogue, alive or not, by node name."""
@@ -135,7 +135,7 @@ class ConsulAgent(Protocol):
         """
 
     def has_services(self, name: str) -> bool:
-        """Whether the catalogue has any service on this node, including those of the owner."""
+        """Whether the catalogue has any service on this node, including the user's own services."""
 
     def deregister_node(self, name: str) -> None:
         """Remove a node and its services from the catalogue; a live node registers again."""
@@ -152,15 +152,15 @@ class ConsulAgent(Protocol):
     def services(self) -> Mapping[str, Service]:
         """Return the services that this program registered on this node, by their ids.
 
-        A service whose check is gone has neither `tcp` nor `ttl_s`, so it differs from the desired
-        one and is registered again.
+        A service whose check is missing has neither `tcp` nor `ttl_s`, so it differs from the
+        desired service and is registered again.
         """
 
     def register(self, service: Service) -> None:
         """Register a service of this node, or replace it. Its check is passing at first."""
 
     def deregister(self, service_id: str) -> None:
-        """Deregister a service of this node; one that does not exist is not an error."""
+        """Deregister a service of this node, if it exists."""
 
     def update_ttl_check(self, service_id: str, health: Health, output: str) -> None:
         """Set the status of a service's TTL check.
@@ -178,7 +178,7 @@ class ConsulAgent(Protocol):
         `definition` is a service definition of Consul's API, and includes the status of its checks.
         """
 
-    # The key-value store and its sessions
+    # -- Keys and sessions
 
     def get(self, *prefixes: str) -> Entries:
         """Return all keys that begin with one of `prefixes`, by their full names.
@@ -204,16 +204,16 @@ class ConsulAgent(Protocol):
         """Renew a session; return False if it has expired, which has released its locks."""
 
     def destroy_session(self, session: str) -> None:
-        """Destroy a session and release its locks; one that has expired is not an error."""
+        """Destroy a session and release its locks. An expired session is not an error."""
 
     def watch(self, prefix: str, on_change: KeysCallback, stop: Event) -> None:
         """Block until `stop`, and call `on_change` with the changed keys below `prefix`.
 
-        Deleted keys are among them. When the watch begins, and after an outage, it is called with
-        None, because any key may have changed since the caller last read it.
+        Deleted keys are included. When the watch begins, and after an outage, `on_change` is called
+        with None, because any key may have changed since the caller last read it.
         """
 
-    # ACLs and gossip encryption
+    # -- ACLs and gossip encryption
 
     def knows_token(self) -> bool | None:
         """Whether the token that this node sends exists in Consul.
@@ -225,22 +225,22 @@ class ConsulAgent(Protocol):
         """Return the `Policy.digest` of each policy that this program created, by policy name."""
 
     def put_policy(self, policy: Policy) -> None:
-        """Create a policy, or replace the rules of the one with this name."""
+        """Create a policy, or replace the rules of the existing policy with this name."""
 
     def delete_policy(self, name: str) -> None:
-        """Delete a policy; one that does not exist is not an error."""
+        """Delete a policy, if it exists."""
 
     def tokens(self) -> Mapping[str, Token]:
         """Return all tokens by their accessors, without their secrets."""
 
     def put_token(self, token: Token) -> None:
-        """Create a token, or set the policies of the one with this accessor.
+        """Create a token, or set the policies of the existing token with this accessor.
 
         An existing token keeps its secret.
         """
 
     def delete_token(self, accessor: str) -> None:
-        """Delete a token; one that does not exist is not an error."""
+        """Delete a token, if it exists."""
 
     def change_keyring(self, action: KeyringAction, key: Secret) -> None:
         """Install, use or remove a gossip key on every live member."""

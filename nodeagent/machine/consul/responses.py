@@ -1,7 +1,7 @@
-"""Parses the responses of a Consul agent: its ports, index page, members and Raft state.
+"""Parses a Consul agent's API responses and its log, and recognises Consul on a connection.
 
-The adapter (`client.py`) and the facts of `diagnose` both read Consul's responses with these
-functions. Nothing in this module makes a request.
+The adapter (`client.py`) and the facts of `diagnose` both use these functions. Only
+`verify_is_consul` makes a request.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def dns_endpoint(config: JsonObject) -> tuple[str, int]:
 def is_consul_page(page: str) -> bool:
     """Whether the index page of an HTTP server is Consul's.
 
-    Without the web UI that page says `Consul Agent`; with it, it redirects to `/ui/`.
+    Without the web UI that page contains `Consul Agent`; with it, it redirects to `/ui/`.
     """
     return "Consul" in page or "/ui/" in page
 
@@ -115,7 +115,7 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-# -- Parses the lines of Consul's log, and finds those that report a problem.
+# -- Consul's log
 #
 # Most lines have a time, a level and a message: `2026-11-24T02:32:40.123Z [WARN] agent: …`. What
 # Consul prints before its logger starts, and when it exits, has no time and no level: `==> ` begins
@@ -148,7 +148,7 @@ _MAX_MESSAGE_CHARACTERS = 300
 
 
 def is_problem(line: str) -> bool:
-    """Whether a line is a warning, an error or a crash, and not one that healthy nodes log too."""
+    """Whether a line is a warning, an error or a crash, unless healthy nodes log it too."""
     if _NOISE.search(line):
         return False
     match = _LINE_WITH_LEVEL.match(line)
@@ -167,11 +167,12 @@ def normalized_message(line: str) -> str:
 
 
 def database_damage(lines: Sequence[str]) -> str:
-    """Return the error of the last run in a log if Raft's data has caused it; else "".
+    """Return the error of the last run in a log if damaged Raft data caused it; otherwise "".
 
-    Both `diagnose` and `recover` decide by this. Damage has many messages, so what counts is where
-    Consul has failed: while it loaded Raft's data, or in the code that stores it. A file that it
-    may not read ends with the same error, and only an earlier line tells the difference.
+    Both `diagnose` and `recover` rely on this function. Damage causes many different messages, so
+    it looks at where Consul failed: while loading the Raft data, or in the code that stores it. A
+    file that Consul is not allowed to read causes the same final error, and only an earlier line
+    shows the difference.
     """
     run = _last_run(lines)
     if any(map(_OTHER_CAUSE.search, run)):
@@ -186,7 +187,7 @@ def database_damage(lines: Sequence[str]) -> str:
 
 
 def _last_run(lines: Sequence[str]) -> Sequence[str]:
-    """Return the end of a log from its last `==> `, with which each run begins."""
+    """Return the lines of Consul's last run. Each run begins with `==> `."""
     starts = [position for position, line in enumerate(lines) if line.startswith("==> ")]
     return lines[max(starts, default=0) :]
 
@@ -200,10 +201,11 @@ def exit_reason(lines: Sequence[str]) -> str:
     return lines[-1] if lines else "its log is empty"
 
 
-# -- Makes sure that it is Consul at the other end of a connection, before a token is sent over it.
+# -- Verifying the peer
 #
-# A Swarm service that publishes port 8500 receives what is sent to that port, and would get this
-# node's tokens.
+# No token is sent over a connection until the other end has been identified as Consul. A Swarm
+# service that publishes port 8500 receives everything that is sent to that port, and would
+# otherwise receive this node's tokens.
 
 _MAX_PAGE_BYTES = 1 << 16  # Consul's root page is one line
 

@@ -6,7 +6,7 @@ It changes these defaults of the library:
 - The token is a header of every request. Several of the library's calls send none.
 - The variables CONSUL_HTTP_* and those of `requests` are ignored (machine/network/http_session.py).
 - An error status raises ApiError. The library returns False for a 404, and drops the status of
-  other errors. Only a GET of something that does not exist returns None.
+  other errors. The only exception is a GET of a missing object, which returns None.
 - JSON that is nested too deeply does not make the whole response unreadable.
 
 Importing the library is slow, so other adapters import this module when they first call Consul.
@@ -79,7 +79,7 @@ class _HttpClient(consul.std.HTTPClient):  # type: ignore[misc]  # py-consul has
 
 
 def _decode_with_depth_limit(decode: Callable[[Any], Any], response: Any) -> Any:
-    """Call the library's decoder; if the JSON is too deep for it, again without the deep parts."""
+    """Call the library's decoder; if the JSON is nested too deeply, retry without those parts."""
     try:
         return decode(response)
     except RecursionError:

@@ -21,8 +21,8 @@ class TlsHandshake:
     def certificate_error(self, config_directory: Path, address: str, server_name: str) -> str:
         """Return why the handshake fails because of a certificate; "" if it does not.
 
-        `config_directory` has this node's certificate and CAs. The server's certificate must be
-        valid for the DNS name `server_name`.
+        `config_directory` contains this node's certificate and CAs. The server's certificate must
+        be valid for the DNS name `server_name`.
         """
         rpc = (address, port_numbers.CONSUL_RPC_PORT)
         try:

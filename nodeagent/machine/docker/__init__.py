@@ -1,1 +1,1 @@
-"""The Docker Engine: its API, its executable, its files, and registries of images."""
+"""The Docker Engine: its API, its executable, its files, and image registries."""

@@ -1,9 +1,10 @@
 """Pulls images into archive files, and extracts an executable from such a file.
 
-Consul runs without an Engine that could do either. The files have the format of `docker save`.
+Consul is installed this way when it runs without an Engine. The files have the format of `docker
+save`.
 
 `ImageArchives` runs in a helper process (`helper_process.py`). The libraries for registries are
-large, and a node that gets its archive from a server does not load them.
+large, and a node that downloads its archive from a server does not load them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs Docker's client on the owner's computer, for stacks."""
+"""Runs `docker stack` with the Docker client on the user's computer."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ Dial = Callable[[IO[bytes]], object]
 
 
 class DockerRefuses(HostError):
-    """The client has failed, and the cause is its own message."""
+    """The Docker client failed; the cause is the client's own error message."""
 
     exit_code = Exit.BLOCKED
 
 
 @frozen_dataclass
 class StackInput:
-    """What the client reads. The files exist in a private directory for as long as it runs."""
+    """The input of `docker stack`. The files exist in a private directory while it runs."""
 
     stack_files: Sequence[str]
     other_files: Mapping[str, bytes] = field(repr=False)  # by their names, beside the stack files
@@ -43,7 +43,7 @@ class StackInput:
 
 
 class DockerCli:
-    """Its methods raise DockerRefuses, and HostError if the client hangs."""
+    """The Docker client. Methods raise DockerRefuses if it fails, and HostError if it hangs."""
 
     def stack_config(self, stack: StackInput) -> str:
         """Return the merged files as YAML; raises UsageError without a suitable client."""
@@ -99,7 +99,7 @@ def _socket_for(dial: Dial) -> Iterator[Path]:
             while True:
                 threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
 
-    # In /tmp, because a socket's path may have only 104 bytes on macOS.
+    # In /tmp, because a socket's path is limited to 104 bytes on macOS.
     with (
         TemporaryDirectory(prefix="nodeagent-", dir="/tmp") as directory,
         socket.socket(socket.AF_UNIX) as listener,

@@ -15,7 +15,7 @@ from nodeagent.core.quantities import version_numbers
 if TYPE_CHECKING:
     from nodeagent.machine.docker.sdk import EngineClient
 
-MAX_API_VERSION = "1.45"  # requests to newer daemons use this version; to older ones, their own
+MAX_API_VERSION = "1.45"  # requests to newer daemons use this version; older daemons use their own
 
 
 class EngineSocket:
@@ -42,8 +42,8 @@ class EngineSocket:
     def client(self, timeout_s: float, *, newest_api: bool = False) -> Iterator[EngineClient]:
         """Yield a client; the daemon is pinged first if its API version is not known.
 
-        With `newest_api` the client uses the daemon's own version. An older one would leave out the
-        fields that it does not have.
+        With `newest_api` the client uses the daemon's own version. With an older version, responses
+        would omit the fields that were added since.
         """
         from nodeagent.machine.docker import sdk
 

@@ -1,4 +1,4 @@
-"""Finds the running containers that publish ports, from the Engine's files about them.
+"""Finds the running containers that publish ports, by reading the Engine's container files.
 
 dockerd rewrites a container's file whenever its state changes (moby container/container.go,
 `toDisk`). Reading these files puts no load on it, and works while it is down. An open event stream
@@ -56,7 +56,7 @@ class Containers(Protocol):
     """The running containers of the user's Engine that publish ports."""
 
     def watch(self, on_change: ContainersCallback, stop: Event) -> None:
-        """Pass all of them to `on_change` now, and again whenever one starts, changes or stops."""
+        """Pass all containers to `on_change` now, and whenever any starts, changes or stops."""
 
     def watch_swarm(self, wake: Callable[[], None], stop: Event) -> None:
         """On a manager, call `wake` whenever the Swarm's state has changed.
@@ -75,7 +75,7 @@ def parse_container(text: str) -> RunningContainer | None:
     config = file["Config"]
     labels = config.get("Labels") or {}
     is_task = f"{_SWARM_PREFIX}task.id" in labels
-    # A backup pauses tasks for a moment. Their clients are to wait, as with the Swarm's DNS.
+    # A backup pauses tasks for a moment. Their clients should wait, as with the Swarm's DNS.
     if not state["Running"] or state.get("Restarting") or (state.get("Paused") and not is_task):
         return None
     # The Engine sets this flag before it sends the stop signal, but also for a mere SIGHUP. That is

@@ -1,4 +1,4 @@
-"""Reads a context of Docker's client on the owner's computer: `docker context inspect`."""
+"""Reads a Docker context on the user's computer, with `docker context inspect`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Inspects the dockerd executable and has it validate options, without touching the running daemon.
+"""Inspects the dockerd executable and validates options with it, leaving the running daemon alone.
 
-It implements `EngineProgram` of machine/docker/protocols.py. The facts about dockerd that other
-code needs, too, are in the second part.
+`Dockerd` implements `EngineProgram` of machine/docker/protocols.py. The module also defines the
+constants and parsers that other code needs for dockerd.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from nodeagent.machine.process.subprocesses import run, version_output
 PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 TIMEOUT_S = 10
 RUNNING_VERSION_TIMEOUT_S = 1.0
-NOBODY = 2**31 - 7  # a user that no account and no process has
+NOBODY = 2**31 - 7  # a user id that no account or process uses
 NOT_ROOT = "needs to be started with root"  # moby cmd/dockerd/daemon.go, after the options' check
 
 
-# The oldest Engine this version is tested with; also the first that knows cgroup v2
-# (https://docs.docker.com/engine/release-notes/20.10/).
+# The oldest supported Engine: the oldest that this release is tested with, and the first to support
+# cgroup v2 (https://docs.docker.com/engine/release-notes/20.10/).
 MIN_ENGINE_VERSION = (20, 10)
 
 # The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
@@ -62,7 +62,7 @@ class _Program:
 
 @frozen_dataclass
 class _ProgramFacts:
-    """What is known of one executable. It does not change, and is slow to find out."""
+    """Cached properties of one executable. They never change, and are slow to determine."""
 
     program: _Program
     version: str
@@ -77,7 +77,7 @@ class Dockerd:
         candidates: Sequence[Path] = PROGRAMS,
         version_if_running: Callable[[Path], str] = lambda _: "",
     ) -> None:
-        """`version_if_running` may know a program's version without starting it; "" if not."""
+        """`version_if_running` returns a program's version without starting it, or ""."""
         self._version_if_running = version_if_running
         self._candidates = candidates
         self._facts: _ProgramFacts | None = None
@@ -91,7 +91,7 @@ class Dockerd:
         return None
 
     def _load_facts(self) -> _ProgramFacts | None:
-        """Return what is known of the installed program, its version at least."""
+        """Return the cached properties of the installed program, including at least its version."""
         program = self._find_program()
         if program is None:
             return None
@@ -107,9 +107,9 @@ class Dockerd:
         return facts.version if facts else ""
 
     def has_consul(self) -> bool:
-        """dockerd does not report it, so it is searched for the name of the Go package.
+        """dockerd does not report this, so search the binary for the name of the Go package.
 
-        Debian's later builds of 20.10 leave that out (debian/patches/avoid-consul).
+        Debian's later builds of 20.10 omit that package (debian/patches/avoid-consul).
         """
         facts = self._load_facts()
         if facts is None:
@@ -121,7 +121,7 @@ class Dockerd:
         return bool(facts.has_consul)
 
     def validation_error(self, options: Path, command: tuple[CommandWord, ...]) -> str:
-        """Have the program check the file, or start it without the privileges to do any harm.
+        """Run `dockerd --validate`, or start an older dockerd without privileges.
 
         An Engine before 23.0 has no --validate. It is started as a user who is not root: it
         checks its options, and then refuses to continue before it has touched anything.
@@ -143,7 +143,7 @@ class Dockerd:
     def networks(self, data_root: str) -> tuple[str, ...]:
         """Search the network database for a pattern, without parsing its format (BoltDB).
 
-        So names of networks that are gone may be among them, which does no harm here.
+        The result may therefore include the names of removed networks, which is harmless here.
         """
         try:
             contents = Path(data_root, NETWORK_DB).read_bytes()
@@ -156,7 +156,7 @@ class Dockerd:
         names = {name.decode("utf-8", "replace") for name in encoded_names}
         return tuple(sorted(names))
 
-    # These import `cryptography`, which an agent at rest does not load.
+    # raft_wal imports `cryptography`, which an idle agent does not load.
 
     def swarm_files(self, directory: Path) -> SwarmFiles:
         from nodeagent.machine.swarm import raft_wal
@@ -186,7 +186,7 @@ def _as_host_error(operation: str, directory: Path) -> Iterator[None]:
 
 
 def _contains(program: Path, text: bytes) -> bool:
-    """Whether a text is in a program of some 100 MB, which is not read into memory for that."""
+    """Whether a binary contains a text. The file has about 100 MB, so it is mapped, not read."""
     try:
         with (
             program.open("rb") as file,
@@ -238,10 +238,10 @@ def _strip_error(line: str, options: Path) -> str:
     return line.replace(str(options), "the file").strip()
 
 
-# -- Where dockerd is installed, how to run it for its version or a validation, and its output.
+# -- Commands and output
 #
-# The adapter above and the facts of `diagnose` both run dockerd, each with its own timeouts.
-# This part has what they share.
+# `Dockerd` and the facts of `diagnose` both run dockerd, each with its own timeouts, and share
+# these functions.
 
 
 def last_crash_message(lines: Sequence[str]) -> str:
@@ -275,20 +275,21 @@ def validate_command(program: Path, command: Sequence[CommandWord], options: Pat
     """Return the command that makes dockerd validate a daemon.json and exit.
 
     `command` is the ExecStart of the Engine's unit. Its flags are passed too, because an option
-    that is set both as a flag and in the file is an error that dockerd finds only if it sees both.
+    that is set both as a flag and in the file is an error, which dockerd can only detect if it is
+    given both.
     """
     flags = [word.text for word in command[1:]]
     return [str(program), *flags, "--validate", f"--config-file={options}"]
 
 
-# -- Learns the installed dockerd's version from the running Engine, if that is the same program.
+# -- The running Engine's version
 #
-# `dockerd --version` takes a tenth of a second of processor time, thirty times as much as a
-# request.
+# `dockerd --version` takes 0.1 s of CPU time, thirty times as much as a request. So the running
+# Engine is asked instead, if it was started from the installed binary.
 
 
 def version_if_running(program: Path) -> str:
-    """Return the Engine's version if it was started from this file as it is now; otherwise ""."""
+    """Return the Engine's version if it runs the current contents of this file; otherwise ""."""
     try:
         return _engine_version() if _is_running(program) else ""
     except (HostError, OSError, *REQUEST_ERRORS):
@@ -296,11 +297,11 @@ def version_if_running(program: Path) -> str:
 
 
 def _is_running(program: Path) -> bool:
-    """Raises OSError if the Engine's unit is stopped."""
-    from nodeagent.machine.systemd import SystemdManager  # all else here needs only Python
+    """Whether the Engine was started from this file; raises OSError if its unit is stopped."""
+    from nodeagent.machine.systemd import SystemdManager  # imports a third-party library
 
     started_ns = mtime_cache.invocation_link(paths.ENGINE_UNIT).lstat().st_mtime_ns
-    # A package sets the modification time of its files, but cannot set this one: inode(7).
+    # A package sets the modification time of its files, but not their ctime: inode(7).
     installed_ns = max(program.stat().st_ctime_ns, program.lstat().st_ctime_ns)
     if installed_ns >= started_ns:
         return False
@@ -309,7 +310,7 @@ def _is_running(program: Path) -> bool:
 
 
 def _engine_version() -> str:
-    """Read the header `Server: Docker/26.1.5 (linux)`; for /version the Engine runs programs."""
+    """Read the header `Server: Docker/26.1.5 (linux)`; /version would start subprocesses."""
     with EngineSocket(paths.ENGINE_SOCKET).client(RUNNING_VERSION_TIMEOUT_S) as client:
         response = client.get(f"{client.base_url}/_ping", timeout=RUNNING_VERSION_TIMEOUT_S)
     server = re.match(r"Docker/([^\s,]+) ", response.headers.get("Server", ""))

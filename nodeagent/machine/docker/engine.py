@@ -76,7 +76,7 @@ _DEMOTION_LOCK = threading.RLock()
 class DockerDaemon:
     """One Docker daemon.
 
-    `name` is what error messages call it. `root` is the path of the daemon's `/`, as this process
+    `name` is its name in error messages. `root` is the path of the daemon's `/`, as this process
     sees it.
     """
 
@@ -84,7 +84,7 @@ class DockerDaemon:
         self._name = name
         self._root = root
         self._socket = EngineSocket(socket)
-        self._log_settings_by_id: dict[str, LogSettings] = {}  # a container's never change
+        self._log_settings_by_id: dict[str, LogSettings] = {}  # fixed at each container's creation
 
     @contextlib.contextmanager
     def _call(
@@ -161,14 +161,14 @@ class DockerDaemon:
             name = names[0].lstrip("/")
             settings_by_name[name] = settings
             settings_by_id[id_] = settings
-        self._log_settings_by_id = settings_by_id  # drops the containers that are gone
+        self._log_settings_by_id = settings_by_id  # drops removed containers
         return settings_by_name
 
     def container_start_errors(self) -> Mapping[str, str]:
-        """Find them by their exit code.
+        """Find the containers that failed to start by their exit code.
 
-        It is 255 after a power failure, and 128 if the container could not be started (moby
-        daemon/daemon.go, `restore`, and daemon/start.go).
+        The exit code is 255 after a power failure, and 128 if the container could not be started
+        (moby daemon/daemon.go, `restore`, and daemon/start.go).
         """
         filters = {"status": ["exited"], "exited": ["128", "255"]}
         errors: dict[str, str] = {}
@@ -208,7 +208,7 @@ class DockerDaemon:
     def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
         with self._call("change the Swarm on") as client, _ignore_version_conflict():
             swarm = client.inspect_swarm()
-            spec = swarm["Spec"]  # all of it: the Engine resets what is left out
+            spec = swarm["Spec"]  # the whole spec: the Engine resets omitted fields
             spec["CAConfig"]["NodeCertExpiry"] = life_s * 10**9
             spec["Labels"] = {**(spec.get("Labels") or {}), **labels}
             client.update_swarm(version=swarm["Version"]["Index"], swarm_spec=spec)
@@ -218,7 +218,7 @@ class DockerDaemon:
             swarm = client.inspect_swarm()
             client.update_swarm(
                 version=swarm["Version"]["Index"],
-                swarm_spec=swarm["Spec"],  # unchanged: the Engine resets what is left out
+                swarm_spec=swarm["Spec"],  # unchanged: the Engine resets omitted fields
                 rotate_worker_token=True,
                 rotate_manager_token=True,
             )

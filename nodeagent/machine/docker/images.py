@@ -46,7 +46,7 @@ _SNAPSHOTTER = ["driver-type", "io.containerd.snapshotter.v1"]  # an entry of `D
 
 @frozen_dataclass
 class _Layout:
-    """Where a running Engine has its images."""
+    """Where a running Engine stores its images."""
 
     directory: Path
     watched_paths: tuple[Path, ...]  # one is modified when an image, tag or container changes
@@ -60,7 +60,7 @@ class DockerImages:
         self._root = root
         self._socket = EngineSocket(socket)
         self._deadline = 0.0  # by the monotonic clock
-        self._layout: tuple[object, _Layout] | None = None  # after its cache key
+        self._layout: tuple[object, _Layout] | None = None  # with its cache key
         self._listing: tuple[object, tuple[StoredImage, ...]] | None = None  # likewise
         self._is_pulled: dict[str, bool] = {}  # by the image's id
         self._refused_at: dict[str, float] = {}  # monotonic time, by the image's id
@@ -88,7 +88,7 @@ class DockerImages:
         )
 
     def remove(self, image: StoredImage) -> None:
-        """Remove all names but one first: the Engine removes an image by id only if it has one."""
+        """Remove extra names first: the Engine refuses to remove by id an image with several."""
         self._listing = None
         with self._with_deadline(f"remove the image {image.name} from"):
             try:
@@ -215,9 +215,10 @@ class DockerImages:
 def is_pulled(details: JsonObject, *, is_containerd: bool) -> bool:
     """Whether `GET /images/ID/json` shows that an image came from a registry.
 
-    In the Engine's own store only such an image has a digest, and only a build, an import or a tag
-    by hand sets `LastTagTime`. In containerd's every image has both. There `Identity` shows it
-    since API 1.53; before that, only a name with a digest in it does.
+    In the Engine's own store, only a pulled image has a digest, and only a build, an import or a
+    manual tag sets `LastTagTime`. In containerd's store, every image has both. There, `Identity`
+    shows the origin from API 1.53 on; with older versions, the only sign is a name that contains a
+    digest.
     """
     if not is_containerd:
         tagged_at = nested_object(details, "Metadata").get("LastTagTime", "0001")
@@ -232,7 +233,8 @@ def is_pulled(details: JsonObject, *, is_containerd: bool) -> bool:
 def _tags_and_digests(entry: JsonObject) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return an image's tags, and its names with a digest.
 
-    containerd's store has `REPOSITORY:TAG@DIGEST` among the tags, and older Engines `<none>`.
+    containerd's store lists `REPOSITORY:TAG@DIGEST` among the tags, and older Engines list
+    `<none>`.
     """
     names = {*(entry.get("RepoTags") or ()), *(entry.get("RepoDigests") or ())}
     real_names = sorted(name for name in names if not name.startswith("<none>"))
@@ -241,7 +243,7 @@ def _tags_and_digests(entry: JsonObject) -> tuple[tuple[str, ...], tuple[str, ..
 
 
 def _names_to_remove(tags: Sequence[str], digests: Sequence[str]) -> list[str]:
-    """Return the names that have to be removed one by one: a digest goes with its last tag."""
+    """Return the names to remove one by one. Removing its last tag also removes a digest."""
     tagged_repositories = {tag.rpartition(":")[0] for tag in tags}
     others = [name for name in digests if name.partition("@")[0] not in tagged_repositories]
     return [*tags, *others]

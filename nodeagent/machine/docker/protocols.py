@@ -1,9 +1,8 @@
 """The protocols of Docker: the user's Engine, the System Engine, dockerd itself, classic Swarm.
 
 A node may have two Engines (docs/classic-swarm.md). `engine.py` implements the protocols of both
-with one class, so that they share all handling of the Engine API; each protocol has only what
-the program
-needs from that Engine. The rules for all protocols are in `protocols.py`.
+with one class, so that they share all handling of the Engine API; each protocol contains only what
+the program needs from that Engine. The rules for all protocols are in `machine/protocols.py`.
 
 Methods marked "managers only" raise HostError on a worker, and on a manager whose Swarm has no
 leader.
@@ -87,7 +86,7 @@ class SwarmEngine(Protocol):
         """
 
     def volumes(self) -> tuple[JsonObject, ...]:
-        """Return the entries of `GET /volumes`. Their options may have passwords."""
+        """Return the entries of `GET /volumes`. Their options may contain passwords."""
 
     def has_tasks(self) -> bool:
         """Whether a container of any service of the Swarm runs here."""
@@ -102,7 +101,7 @@ class SwarmEngine(Protocol):
         """Unlock a locked manager."""
 
     def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
-        """Set how long new certificates last, and add these labels to the Swarm; managers only."""
+        """Set the validity of new certificates, and add labels to the Swarm; managers only."""
 
     def swarm_rotate_tokens(self) -> None:
         """Replace both join tokens, which invalidates the old ones; managers only."""
@@ -129,7 +128,7 @@ class SwarmEngine(Protocol):
         """Return how many of a node's tasks have not ended yet; managers only."""
 
     def swarm_missing_task_count(self) -> int:
-        """Return how many tasks all services together are short of; managers only."""
+        """Return the number of missing tasks, summed over all services; managers only."""
 
     def swarm_services(self) -> tuple[SwarmService, ...]:
         """Return all services; managers only."""
@@ -141,7 +140,7 @@ class SwarmEngine(Protocol):
         """Return the ids of nodes with standalone containers on overlay networks; managers only."""
 
     def query(self, path: str) -> Any:
-        """Return the JSON that the Engine's API answers to `GET PATH`; None if it is not found."""
+        """Return the Engine API's JSON response to `GET PATH`; None if it is not found."""
 
     def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         """Update a service to `spec`, or roll it back if that is None; managers only.
@@ -171,11 +170,12 @@ class SwarmEngine(Protocol):
         """
 
     def swarm_demote_self(self, node_id: str) -> None:
-        """Demote this manager, which has that id, and wait up to 20 s for it to stop managing.
+        """Demote this node, whose id is `node_id`, and wait up to 20 s for its manager to stop.
 
         No thread of this process calls a daemon meanwhile. A request that is under way when the
         manager leaves Raft gets no response, and delays the manager's shutdown by 8 s. The node
-        sends no heartbeats for as long, so the leader may count it as down and replace its tasks.
+        sends no heartbeats during that time, so the leader may count it as down and replace its
+        tasks.
         """
 
     def swarm_remove_node(self, node_id: str) -> None:
@@ -185,7 +185,7 @@ class SwarmEngine(Protocol):
         """
 
     def swarm_force_new_cluster(self, address: str) -> None:
-        """Make this manager the only one of its Swarm, after the others were lost for good.
+        """Make this manager the only one of its Swarm, after the others were permanently lost.
 
         Services, networks, secrets and the join tokens are kept. Raises HostError if this Engine is
         not a manager, because Docker would then create an empty Swarm.
@@ -206,11 +206,11 @@ class SwarmEngine(Protocol):
         """
 
     def swarm_leave(self) -> None:
-        """Leave the Swarm, also as its last manager or without a leader."""
+        """Leave the Swarm, even as its last manager or without a leader."""
 
 
 class ContainerEngine(Protocol):
-    """The System Engine, which runs the cluster's own containers, Consul's above all."""
+    """The System Engine, which runs the cluster's own containers, such as Consul."""
 
     def info(self) -> EngineInfo | None:
         """Describe the running Engine; None when nothing answers on its socket."""
@@ -248,12 +248,12 @@ class ContainerEngine(Protocol):
         """Turn off a container's restart policy, so that it stays stopped once it exits."""
 
     def remove_container(self, name: str) -> None:
-        """Stop and remove a container; one that does not exist is not an error."""
+        """Stop and remove a container, if it exists."""
 
     def execute(self, container: str, *command: str) -> None:
         """Run a command in a running container.
 
-        Raises HostError, with what the command printed, if it fails.
+        Raises HostError with the command's output if it fails.
         """
 
     def watch(self, wake: Callback, stop: Event) -> None:
@@ -270,9 +270,7 @@ class ClassicManager(Protocol):
         """Make the Engines at these two addresses exchange their lists of gossip members."""
 
 
-# -- The protocol for the images of the user's Engine, and the disk that they are stored on.
-#
-# The rules for all protocols are in `protocols.py`.
+# -- Images
 
 
 @frozen_dataclass(kw_only=True)
@@ -310,11 +308,11 @@ class EngineImages(Protocol):
     """The images of the user's Engine, which has to be running."""
 
     def store(self, containerd_root: Path, known_ids: Collection[str], /) -> ImageStore:
-        """Describe the images; queries the Engine only after images or containers came or went.
+        """Describe the images; queries the Engine only after images or containers have changed.
 
-        `containerd_root` is the data directory of the machine's containerd, if the Engine uses
-        that. `is_pulled` costs one request per image, so it may be left False for those whose ids
-        are in `known_ids`.
+        `containerd_root` is the data directory of the machine's containerd, if the Engine uses it.
+        `is_pulled` costs one request per image, so it may be left False for the images in
+        `known_ids`.
         """
 
     def remove(self, image: StoredImage) -> None:

@@ -1,4 +1,4 @@
-"""A client for one image in a registry, which `archives.py` uses.
+"""A registry client, with which `archives.py` pulls one image.
 
 The API is that of https://github.com/opencontainers/distribution-spec, with the tokens of
 https://distribution.github.io/distribution/spec/auth/token/.
@@ -200,7 +200,8 @@ class _HashingReader:
 def as_os_error() -> Iterator[None]:
     """Raise the errors of docker and urllib3 in the block as OSError, as `requests` does.
 
-    A connection that fails is told by its host and its cause, without the text of each wrapper.
+    A connection error is reported with only its host and its root cause, without the messages of
+    the wrapping exceptions.
     """
     try:
         yield
@@ -214,7 +215,7 @@ def as_os_error() -> Iterator[None]:
 def _proxy_variables() -> Mapping[str, str]:
     """Return the proxy variables of the System Engine's unit.
 
-    Owners set them there, because on other machines it may be that Engine which pulls the image.
+    Users set them there, because on other machines the System Engine may pull the image.
     """
     with contextlib.suppress(HostError):  # in a chroot there is no service manager
         shown = run("systemctl", "show", "--value", "--property=Environment", SYSTEM_ENGINE_UNIT)

@@ -58,11 +58,11 @@ def local_node_state(swarm: JsonObject) -> str:
 
 
 def _has_stale_error(swarm: JsonObject) -> bool:
-    """Whether the Engine's Swarm node has failed, and the Engine has started it again with success.
+    """Whether the Engine's Swarm node failed, and the Engine then restarted it successfully.
 
     That happens when a worker is promoted, and the manager through which it joined is gone. The
-    state stays `error`, without a message, until dockerd restarts, and so long libnetwork takes the
-    Swarm for inactive (moby daemon/cluster: `nodeRunner.State` and `IsAgent`).
+    state stays `error`, without a message, until dockerd restarts, and until then libnetwork treats
+    the Swarm as inactive (moby daemon/cluster: `nodeRunner.State` and `IsAgent`).
     """
     is_running = bool(swarm.get("NodeID")) and not swarm.get("Error")
     return is_running and swarm.get("LocalNodeState") == "error"
@@ -99,7 +99,10 @@ def parse_swarm_task(entry: JsonObject) -> SwarmTask:
 
 
 def _with_keys(entry: JsonObject, *keys: str) -> JsonObject:
-    """Return the entry, or raise KeyError or TypeError: no change may rest on an unclear answer."""
+    """Return the entry if it has these keys; otherwise raise KeyError or TypeError.
+
+    No change may be based on an incomplete response.
+    """
     for key in keys:
         if not entry[key]:
             raise KeyError(key)

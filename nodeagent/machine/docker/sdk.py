@@ -3,7 +3,7 @@
 It changes these defaults of the SDK:
 
 - Every request has the client's timeout. The SDK has none for a pull, nor while it saves an image.
-- An error status always raises ApiError, with the Engine's own message. The SDK takes a 503 for
+- An error status always raises ApiError, with the Engine's own message. The SDK treats a 503 as
   success when it leaves a Swarm, and does not check the status when it loads an image.
 - ~/.docker/config.json is read only by a pull, for its registry credentials.
 - The variables DOCKER_HOST and the like are ignored, and so are those of `requests`
@@ -36,8 +36,7 @@ BASE_URL = "http+docker://localhost"  # what the SDK calls any Unix socket
 class EngineClient(docker.APIClient, PoolSession):
     """The SDK's client.
 
-    `timeout_s` limits each read of every response. With None, a request has only the timeout that
-    it is given itself.
+    `timeout_s` limits each read of every response. With None, a request has only its own timeout.
     """
 
     def __init__(
@@ -117,7 +116,7 @@ def open_client(
 ) -> Iterator[EngineClient]:
     """Yield a client whose calls raise only `api_errors.REQUEST_ERRORS`, then close it.
 
-    No connection is kept, so the next client also reaches a daemon that has a new socket.
+    No connection is kept, so the next client reaches the daemon even if its socket was replaced.
     """
     try:
         with _RaisingClient(socket, timeout_s, api_version) as client, unwrapped_errors():

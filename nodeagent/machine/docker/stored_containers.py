@@ -1,4 +1,4 @@
-"""Reads an Engine's containers, stopped ones too, from their config.v2.json and hostconfig.json."""
+"""Reads the files of an Engine's containers: config.v2.json, hostconfig.json and JSON logs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class StoredContainer(TypedDict):
 
 
 def read_all(probes: Probes, data_root: str) -> list[StoredContainer]:
-    """Return the containers below a data-root, without those whose files are damaged.
+    """Return the containers below a data-root, running or not, unless their files are damaged.
 
     Such damage is a fault of the Engine, not of a container. The container that `diagnose` starts
     is left out too.
@@ -136,7 +136,7 @@ def log_target(driver: str, options: JsonObject) -> list[str]:
     return [driver]
 
 
-# -- Parses the files of the log driver json-file.
+# -- The json-file log format
 
 
 class LogRecord(NamedTuple):
@@ -145,7 +145,7 @@ class LogRecord(NamedTuple):
 
 
 def parse_record(line: str) -> LogRecord | None:
-    """Return the record in a line; None if the line is cut off, or is of another driver."""
+    """Return the record in a line; None if the line is cut off, or is in another format."""
     try:
         record = json_text.parse(line)
         return LogRecord(parse_timestamp(str(record["time"])), str(record["log"]))

@@ -18,7 +18,7 @@ def parse_timestamp(text: str) -> float:
 
 
 def read_time(timestamp: object) -> float:
-    """Return a timestamp of the Engine in s since 1970, with its fraction; 0 if it is none."""
+    """Return a timestamp of the Engine in s since 1970, with its fraction; 0 if it is invalid."""
     try:
         seconds = parse_timestamp(str(timestamp))
     except ValueError:

@@ -125,7 +125,7 @@ class ContainerWatcher:
                 return
 
     def _with_health(self, running: Running) -> Running:
-        """Return the containers with the health that the Engine last reported, if it has."""
+        """Return the containers with the health status that the Engine last reported, if any."""
         if not any(container.health for container in running):
             return running
         if monotonic() >= self._next_query_at:
@@ -149,16 +149,16 @@ class ContainerWatcher:
 def _watch_raft_log(
     data_root: Path, inotify: INotify, wake: Callable[[], None], stop: threading.Event
 ) -> None:
-    """Call `wake` for each write to the Swarm's Raft log, until its directory comes or goes.
+    """Call `wake` for each write to the Raft log, until its directory is created or removed.
 
-    Until the Engine is a manager, the nearest directory above is watched. Raises OSError.
+    Until the Engine is a manager, the nearest existing parent directory is watched. Raises OSError.
     """
     wal_directory = data_root / "swarm/raft/wal-v3-encrypted"
     nearest = next(path for path in (wal_directory, *wal_directory.parents) if path.is_dir())
     if nearest != wal_directory:
         inotify.add_watch(nearest, flags.CREATE | flags.MOVED_TO | flags.ONLYDIR)
         next_directory = nearest / wal_directory.relative_to(nearest).parts[0]
-        if not next_directory.is_dir():  # it may have come before the watch
+        if not next_directory.is_dir():  # it may have been created before the watch began
             inotify.read(timeout=RESCAN_INTERVAL_S * 1000, read_delay=100)
         wake()
         return
@@ -189,7 +189,7 @@ def _containers_directories(data_root: Path) -> Sequence[Path]:
 
 
 class _ContainerFiles:
-    """The running containers according to their files, and the inotify watches on those."""
+    """The running containers according to their files, and the inotify watches on the files."""
 
     def __init__(self, directories: Sequence[Path], inotify: INotify) -> None:
         """Raises OSError if a directory no longer exists."""
@@ -236,7 +236,7 @@ class _ContainerFiles:
             }
 
     def _watch_container(self, directory: Path) -> None:
-        """Watch a container's directory, which may have a file already, or be gone again."""
+        """Watch a container's directory, which may already contain a file or be deleted."""
         with contextlib.suppress(OSError):
             descriptor = self._inotify.add_watch(directory, flags.MOVED_TO | flags.ONLYDIR)
             self._container_directories[descriptor] = directory

@@ -38,7 +38,7 @@ class Apt:
     """Implements `PackageManager`."""
 
     def __init__(self, clock: Clock, dpkg_info: Path = Path("/var/lib/dpkg/info")) -> None:
-        """`dpkg_info` has a list of each package's files, which dpkg writes when it unpacks it."""
+        """`dpkg_info` contains each package's file list, which dpkg writes when it unpacks it."""
         self._clock = clock
         self._dpkg_info = dpkg_info
 
@@ -87,7 +87,7 @@ class Apt:
         missing = [package for program, package in packages.items() if not shutil.which(program)]
         if not missing:
             return
-        with contextlib.suppress(HostError):  # one of the owner's sources may be gone
+        with contextlib.suppress(HostError):  # one of the user's sources may no longer exist
             self._run_apt_get("update")
         try:
             arguments = ("install", "--no-install-recommends", "--no-remove", *missing)
@@ -121,7 +121,7 @@ class Apt:
         return run(*_APT, "--simulate", "--with-new-pkgs", "upgrade", timeout_s=TIMEOUT_S)
 
     def _run_apt_get(self, *arguments: str, prefix: Sequence[str] = ()) -> str:
-        """Run apt-get, and retry while its locks are taken; by itself it only waits for dpkg's."""
+        """Run apt-get, and retry while its locks are held; it waits only for dpkg's lock."""
         for _ in polling.attempts(self._clock, interval_s=RETRY_S, timeout_s=LOCK_TIMEOUT_S):
             try:
                 return run(*prefix, *_APT, *arguments, timeout_s=TIMEOUT_S)
@@ -173,7 +173,7 @@ def packages_upgradable_from(sources: Collection[str], policy: str) -> set[str]:
 def parse_newer_versions(policy: str) -> tuple[str, ...]:
     """Return the versions newer than the installed one in `apt-cache policy` for one package.
 
-    Its table has the newest version first, asterisks before the installed one, and the sources
+    Its table lists the newest version first, asterisks before the installed one, and the sources
     below each version.
     """
     versions: list[str] = []

@@ -16,7 +16,7 @@ class Upgrade:
     name: str
     old: str
     new: str
-    is_security: bool  # the distribution calls it a security update
+    is_security: bool  # the distribution marks it as a security update
 
     def __str__(self) -> str:
         return f"{self.name} {self.old} to {self.new}"
@@ -43,7 +43,7 @@ class PackageManager(Protocol):
     def install(self, upgrades: Sequence[Upgrade]) -> None:
         """Install these upgrades, after finishing any that was interrupted.
 
-        Configuration files that the owner has changed are kept.
+        Configuration files that the user has changed are kept.
         """
 
     def has_new_kernel(self) -> bool:

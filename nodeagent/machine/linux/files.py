@@ -8,7 +8,7 @@ be lost. `replacing` does that for all code that writes a file, including downlo
 A run that is killed leaves its temporary file behind. The name is always the same for one target,
 and the next run begins by removing it.
 
-The protocol `Files` in machine/protocols.py says what each method does. Errors of the operating
+The protocol `Files` in machine/protocols.py documents the methods. Errors of the operating
 system are raised as HostError.
 """
 
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING
 from nodeagent.core.errors import HostError
 from nodeagent.core.file_limits import MAX_BYTES
 
-if TYPE_CHECKING:  # the verb `status` imports this module, and has to start quickly
+if TYPE_CHECKING:  # the command `status` imports this module, and has to start quickly
     from nodeagent.machine.model import FileStatus
 
 STATUS_TIMEOUT_S = 2
@@ -46,9 +46,9 @@ class LocalFiles:
         with _as_host_error("read", path):
             try:
                 # Read as bytes: text mode would turn CR LF into LF, and so change the saved copy of
-                # an owner's file.
+                # a user's file.
                 with path.open("rb") as file:
-                    data = file.read(io.DEFAULT_BUFFER_SIZE)  # most need no larger buffer
+                    data = file.read(io.DEFAULT_BUFFER_SIZE)  # enough for most files
                     data += file.read(MAX_BYTES) if file.peek(1) else b""
             except FileNotFoundError:
                 return None
@@ -168,7 +168,7 @@ class LocalFiles:
             return file_system.f_bfree * file_system.f_frsize  # including root's reserved blocks
 
     def status(self, path: Path) -> FileStatus | None:
-        """Ask another process, which can be killed when a file server does not answer."""
+        """Run stat(1) as a subprocess, which can be killed if a file server does not respond."""
         from nodeagent.machine.model import FileStatus
         from nodeagent.machine.process.subprocesses import run
 
@@ -243,7 +243,7 @@ class LocalFiles:
 
 
 def _copy_owner(old: os.stat_result, path: Path) -> None:
-    """Give a file the owner and the group of the one that it replaces, as far as this user may.
+    """Give a file the owner and group of the file that it replaces, as far as permitted.
 
     Only root can give a file away, and others can only choose among their own groups: chown(2).
     """
@@ -287,10 +287,11 @@ def replacing(path: Path, name: str = "") -> Iterator[tuple[Path, os.stat_result
     new file has mode 600 unless the block changes it.
 
     `name` sets the temporary name, for files that are written under many paths, as downloads are.
-    With one name for all, each removes what a killed run has left behind of any other.
+    If they all share one temporary name, each write removes any partial file that a killed run left
+    behind.
 
-    A symbolic link stays, and its target is replaced. Raises OSError, also if the path is not a
-    regular file.
+    A symbolic link stays, and its target is replaced. Raises OSError on failure, and if the path is
+    not a regular file.
     """
     path = _resolve_trusted_link(path)
     _make_directory(path.parent)
@@ -360,7 +361,7 @@ def _unzip(archive: Path, name: str, target: Path) -> None:
 
 
 def _walk_tree(root: Path) -> Iterator[Path]:
-    """Yield all that is below a directory, and the directory itself."""
+    """Yield every path below a directory, and the directory itself."""
     for directory, _, names in os.walk(root):
         for name in (*names, "."):
             yield Path(directory, name)

@@ -16,13 +16,13 @@ from typing import Any, Generic, NamedTuple, TypeVar
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
 
-MAX_AGE_S = 300.0  # after which a value is read again in any case
-# A value is not cached this soon after a change: a second change could leave the same time.
+MAX_AGE_S = 300.0  # after which a value is always read again
+# A value is not cached this soon after a change: a second change could have the same mtime.
 QUIET_S = 0.02
 
 # systemd keeps a symbolic link there for each unit that runs: see `invocation_link`.
 UNITS_DIRECTORY = Path("/run/systemd/units")
-# `systemctl daemon-reload` makes it anew, unless no generator has anything to put there.
+# `systemctl daemon-reload` recreates it, unless no generator produces any output.
 GENERATOR_DIRECTORY = Path("/run/systemd/generator")
 # The first changes when any unit starts or stops, and one of the others on every reload.
 SYSTEMD_DIRECTORIES = (UNITS_DIRECTORY, Path("/run/systemd"), GENERATOR_DIRECTORY)
@@ -32,7 +32,7 @@ _ABSENT = (0.0, 0)
 
 
 def invocation_link(unit: str, directory: Path | None = None) -> Path:
-    """Return the link that systemd makes at each start of a service, and removes at its end."""
+    """Return the link that systemd creates when a service starts, and removes when it stops."""
     return (directory or UNITS_DIRECTORY) / f"invocation:{unit}"
 
 
@@ -84,8 +84,8 @@ class MtimeCache(Generic[Value]):
     ) -> Mapping[Key, Value]:
         """Like `get`, with one call of `read` for all keys that have no valid value.
 
-        `depends_on` returns those of `watched_paths` that change when this value does; none for a
-        value that must not be cached.
+        `depends_on` returns the subset of `watched_paths` that changes with a value. It is empty
+        for a value that must not be cached.
         """
         # Taken before reading, so that a change during the read is noticed the next time.
         stamps = {path: _mtime_and_inode(path) for path in watched_paths}

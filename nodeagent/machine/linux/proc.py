@@ -1,14 +1,14 @@
-"""Parses what /proc says of mounts and of a process's cgroups."""
+"""Parses mount tables and a process's cgroups, as /proc reports them."""
 
 from __future__ import annotations
 
 import re
 from typing import NamedTuple
 
-# -- Parses tables of mounts in the format of fstab(5), which /proc/PID/mounts has too.
+# -- Mount tables
 #
-# Callers choose the file: each mount namespace has its own table, and the agent's is not that of
-# the machine.
+# /proc/PID/mounts has the format of fstab(5). Callers choose the file, because each mount namespace
+# has its own table, and the agent's table differs from the machine's.
 
 
 class MountEntry(NamedTuple):
@@ -30,7 +30,7 @@ def parse_mount_table(table: str) -> list[MountEntry]:
 
 
 def mounted_at_boot(fstab: str) -> list[str]:
-    """Return the mount points in /etc/fstab, without swap and those with `noauto`."""
+    """Return the mount points in /etc/fstab, except for swap and `noauto` entries."""
     return [
         entry.mount_point
         for entry in parse_mount_table(fstab)
@@ -43,18 +43,19 @@ def _unescape(field: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), field)
 
 
-# -- Tells from a process's cgroups which unit or container it belongs to, by cgroups(7).
+# -- Control groups
 #
-# `cgroups` is the text of /proc/PID/cgroup, or the path of one cgroup.
+# These functions find a process's unit or container; see cgroups(7). `cgroups` is the text of
+# /proc/PID/cgroup, or the path of one cgroup.
 
 
 def paths_by_controller(cgroups: str) -> dict[str, str]:
-    """Return the process's cgroup in each hierarchy; that of cgroup v2 has the key ""."""
+    """Return the process's cgroup in each hierarchy; the key for cgroup v2 is ""."""
     return dict(re.findall(r"(?m)^\d+:([^:]*):(/.*)$", cgroups))
 
 
 def own_service(cgroups: str, below: str = "/") -> str:
-    """Return the service in whose own cgroup the process is; "" if it is in no such cgroup.
+    """Return the service whose cgroup directly contains the process; "" if there is none.
 
     The programs that a user's systemd starts in scopes do not count as `user@1000.service`.
     """

@@ -1,4 +1,4 @@
-"""Parses what /proc/net says of routes and sockets."""
+"""Parses the routing table and the socket tables in /proc/net; see proc_pid_net(5)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import struct
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import NamedTuple
 
-# -- Parses the kernel's main routing table for IPv4, as proc_pid_net(5) describes it.
+# -- Main IPv4 routing table
 
 ROUTE_TABLE = "/proc/net/route"
 RTF_REJECT = 0x200  # linux/route.h
@@ -42,8 +42,9 @@ def parse_routes(table: str) -> list[Route]:
     return routes
 
 
-# -- Parses the kernel's tables of sockets: /proc/PID/net/tcp, tcp6, udp and udp6.
+# -- Socket tables
 #
+# These are /proc/PID/net/tcp, tcp6, udp and udp6:
 # https://docs.kernel.org/networking/proc_net_tcp.html
 
 #: The state of a socket that listens: TCP_LISTEN, and TCP_CLOSE for UDP, which has no such state.
@@ -94,7 +95,7 @@ def parse_listeners(table: str, protocol: str) -> list[Socket]:
 
 @functools.lru_cache(maxsize=256)  # a table can have tens of thousands of rows with one address
 def _parse_address(digits: str) -> IPv4Address | IPv6Address:
-    """Return an address of /proc/net, and one such as ::ffff:10.0.0.1 as an IPv4 address.
+    """Parse an address in /proc/net. A mapped address such as ::ffff:10.0.0.1 becomes IPv4.
 
     Each word of 32 bits is printed as a hexadecimal number, in the machine's byte order.
     """

@@ -23,13 +23,13 @@ from nodeagent.machine.protocols import Clock, Files, Host
 
 log = logging.getLogger(__name__)
 
-# -- Runs the downloads of http_download.py and machine/docker/archives.py in helper processes.
+# -- Downloads in helper processes
 
 CHUNK_BYTES = 1 << 16
 
 
 class Downloads:
-    """Implements `Web`."""
+    """Implements `Web`, by running http_download.py in a helper process."""
 
     def __init__(self) -> None:
         self._fetcher = OutOfProcess("nodeagent.machine.network.http_download", "WebFetcher")
@@ -56,7 +56,7 @@ def _file_digest(path: str) -> str:
 
 
 class ImageFiles:
-    """Implements `Images`."""
+    """Implements `Images`, by running machine/docker/archives.py in a helper process."""
 
     def __init__(self) -> None:
         self._images = OutOfProcess("nodeagent.machine.docker.archives", "ImageArchives")
@@ -71,21 +71,22 @@ class ImageFiles:
         return str(self._images.call("unpack_program", archive, image, path))
 
 
-# -- The back-off of failed requests that leave the cluster: pulls, downloads, and the metadata.
+# -- Back-off
 #
-# Loops retry every few seconds, which suits the cluster's own daemons. A registry counts requests,
-# and refuses all machines behind one address when they are too many. So `local_host` wraps its
+# Failed requests that leave the cluster back off: pulls, downloads and metadata queries. Loops
+# retry every few seconds, which suits the cluster's own daemons. But a registry counts requests,
+# and refuses all machines behind one address when there are too many. So `local_host` wraps its
 # adapters with `with_backoff`: during the wait they raise the last error, and send nothing. A loop
 # keeps its pace for everything else, such as asking the servers for the same image.
 #
 # Waits are kept in memory, so a new process tries at once.
 
-QUICK_ATTEMPTS = 5  # follow each other as fast as the caller likes
-WAIT_FACTOR = 0.5  # then the wait is this part of the time since the first failure
+QUICK_ATTEMPTS = 5  # are made without any wait
+WAIT_FACTOR = 0.5  # then the wait is this fraction of the time since the first failure
 MIN_WAIT_S = 1.0
 MAX_WAIT_S = 600.0
 MAX_RETRY_AFTER_S = 6 * 3600.0  # the period of Docker Hub's pull limit
-#: An edit of one of these ends every wait: the spec, and what `docker login` writes for root.
+#: A change to one of these files ends every wait: the spec, and root's `docker login` credentials.
 SETTINGS = (paths.SPEC, Path("/root/.docker/config.json"))
 
 _PULL_HINT = (
@@ -95,7 +96,7 @@ _PULL_HINT = (
 _CLASSIC_PULL_HINT = "; classic Swarm's image has the same keys under swarm"
 _FETCH_HINT = "check the URL; or copy the file to this node, and give its path in the spec"
 _METADATA_HINT = "without that service, write the values into the spec in place of `metadata:…`"
-_URL_QUERY = re.compile(r"""(?<=\S)\?[^\s"'=]*=[^\s"')]*""")  # it has the signature of a signed URL
+_URL_QUERY = re.compile(r"""(?<=\S)\?[^\s"'=]*=[^\s"')]*""")  # may contain a URL's signature
 
 Result = TypeVar("Result")
 
@@ -103,14 +104,14 @@ Result = TypeVar("Result")
 def wait_s(failing_s: float, retry_after_s: float = 0.0) -> float:
     """Return how long to wait after a failure; `failing_s` is the time since the first in a row.
 
-    `retry_after_s` is what the other side has asked for.
+    `retry_after_s` is the delay that the server has requested.
     """
     own_wait_s = min(max(WAIT_FACTOR * failing_s, MIN_WAIT_S), MAX_WAIT_S)
     return max(own_wait_s, min(retry_after_s, MAX_RETRY_AFTER_S))
 
 
 def with_backoff(host: Host) -> Host:
-    """Return a host whose failed requests to the outside back off, and name the way round."""
+    """Return a host whose failed external requests back off, and suggest a workaround."""
     backoff = _Backoff(host.clock, host.files)
 
     def image_id(image: str) -> str:
@@ -142,7 +143,7 @@ def with_backoff(host: Host) -> Host:
 
 
 def _pull_hint(image: str) -> str:
-    """Return the ways round an image's registry; Docker Hub is the default of `docker login`."""
+    """Return the workarounds for a failed pull. `docker login` defaults to Docker Hub."""
     first_part, slash, _ = image.partition("/")
     has_registry = slash and ("." in first_part or ":" in first_part or first_part == "localhost")
     return _PULL_HINT.format(registry=f" {first_part}" if has_registry else "")
@@ -150,7 +151,7 @@ def _pull_hint(image: str) -> str:
 
 @frozen_dataclass
 class _Failures:
-    """The failures in a row of one request. Times are by the monotonic clock."""
+    """The consecutive failures of one request. Times are by the monotonic clock."""
 
     count: int
     first_at: float
@@ -161,7 +162,7 @@ class _Failures:
 
 @dataclass
 class _Backoff:
-    """Remembers the requests that have failed, by what they are for."""
+    """Tracks failed requests by their subject, such as an image or a URL."""
 
     clock: Clock
     files: Files
@@ -170,7 +171,7 @@ class _Backoff:
     def attempt(self, subject: str, request: Callable[[], Result], hint: str) -> Result:
         """Return what `request` returns, or raise its HostError with `hint`.
 
-        While the wait after its last failure lasts, raises RetryPostponed without calling it.
+        During the wait after a failure, raises RetryPostponed without calling `request`.
         """
         settings = self._settings_hash()
         failures = self._failures.get(subject)

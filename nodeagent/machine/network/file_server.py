@@ -1,7 +1,7 @@
 """Serves files to other machines by their SHA-256, over plain HTTP.
 
-This is how new machines get the program and Consul's image from the servers of their cluster. The
-client knows the digest and verifies it, so neither side has to trust the other, and nothing is
+This is how new machines download the program and Consul's image from the servers of their cluster.
+The client knows the digest and verifies it, so neither side has to trust the other, and nothing is
 encrypted.
 
 It runs in background threads, which share only `candidate_paths` with the agent. Python's own HTTP
@@ -22,13 +22,14 @@ from time import monotonic
 
 from nodeagent.core.errors import HostError
 
-# -- A TCP listener that resists stalled clients, slow clients and connection floods.
+# -- Connection limits
 #
-# Each client is served in its own thread, and has to keep up a minimum transfer rate: every
-# MIN_BYTES_PER_S bytes that it receives earn it one second. Its *lag* is the time that it has used
-# and not earned. A client that lags too much is disconnected. When there is one client too many,
-# the one that lags most is disconnected from among those of the address with the most connections.
-# That may be the new client, which then retries.
+# The listener resists stalled clients, slow clients and connection floods. Each client is served in
+# its own thread, and has to keep up a minimum transfer rate: every MIN_BYTES_PER_S bytes that it
+# receives earn it one second. Its *lag* is the time that it has used and not earned. A client that
+# lags too much is disconnected. When the client limit is exceeded, the listener takes the address
+# with the most connections, and disconnects its client with the largest lag. That may be the new
+# client, which then retries.
 
 # A slower download is useless: cloud-init/bootstrap.py gives up on the program after ten minutes.
 MIN_BYTES_PER_S = 25_000
@@ -43,7 +44,7 @@ class ClientConnection:
     def __init__(self, address: str, connection: socket.socket, lock: threading.Lock) -> None:
         self.address = address
         self.connection = connection  # the socket that its thread blocks on
-        # The limiter's lock, so that a client that it has chosen to disconnect gets no further.
+        # The limiter's lock, so that a client chosen for disconnection makes no more progress.
         self._lock = lock
         self._earned_until_s = monotonic()
 
@@ -90,7 +91,8 @@ class ConnectionLimiter:
     def disconnect_lagging(self) -> float | None:
         """Disconnect the clients that lag too much.
 
-        Returns the seconds until the next one could do so; None if there are no clients.
+        Returns the seconds until the next client could reach the limit; None if there are no
+        clients.
         """
         with self._lock:
             for client in list(self._clients):

@@ -26,7 +26,7 @@ READ_TIMEOUT_S = 20  # without a single byte
 # All downloads use one temporary name, so that killed ones cannot pile up and fill the disk.
 TEMPORARY_NAME = "download"
 CA_FILE = Path("/etc/ssl/certs/ca-certificates.crt")  # of Debian's package ca-certificates
-MAX_ANSWER_BYTES = 100  # that are read after a call
+MAX_ANSWER_BYTES = 100  # of the response in `call_secret_url`
 CHUNK_BYTES = 1 << 16  # small, so that a slow link fills one well within the watchdog's 60 s
 
 
@@ -76,7 +76,7 @@ def as_local_file(location: str) -> Iterator[Path]:
 
 
 def call_secret_url(url: str) -> None:
-    """Send a GET request; raises a HostError that has nothing of the URL but its host."""
+    """Send a GET request; on failure, raises a HostError that reveals only the URL's host."""
     host = "its address"
     try:
         host = urllib.parse.urlsplit(url).hostname or host
@@ -92,7 +92,7 @@ def call_secret_url(url: str) -> None:
 
 
 def _get(url: str) -> requests.Response:
-    # Use the system's CAs, as other programs do: the owner may have added their own.
+    # Use the system's CAs, as other programs do: the user may have added their own.
     authorities = str(CA_FILE) if CA_FILE.exists() else True
     timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
     return requests.get(url, stream=True, timeout=timeouts, verify=authorities)

@@ -1,4 +1,4 @@
-"""Turns the error response of a registry or a web server into an error with its explanation."""
+"""Converts the error response of a registry or web server to a HostError with its message."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ MAX_EXPLANATION_LENGTH = 300
 
 
 def raise_for_status(response: requests.Response, operation: str, target: str) -> None:
-    """Raise HostError for a status from 400 on; the request must have had `stream=True`.
+    """Raise HostError for a status of 400 or above; the request must use `stream=True`.
 
-    It names only the host that has answered, because a redirect may have led to a signed URL.
+    The cause mentions only the host that responded, because a redirect may have led to a signed
+    URL.
     """
     if response.ok:
         return

@@ -63,7 +63,7 @@ class PoolSession(DirectSession):
     """A session for one daemon on this machine, which sends all requests over one connection pool.
 
     It has no cookies, authentication, proxies, hooks or transport adapters. Setting them up and
-    merging their settings would take as much processor time as the rest of a request. A request
+    merging their settings would take as much CPU time as the rest of a request. A request
     changes nothing in the session, so threads can share it.
     """
 
@@ -123,7 +123,7 @@ class PoolSession(DirectSession):
 
 
 def _with_query(url: str, parameters: Mapping[str, object]) -> str:
-    """Return the URL with those parameters added that are not None."""
+    """Return the URL with the parameters added, except for None values."""
     given = {name: value for name, value in parameters.items() if value is not None}
     if not given:
         return url

@@ -42,7 +42,7 @@ _NON_SELECTOR_KEYS = ("priority", "action", "table", "protocol")  # all other ke
 
 
 class LocalNetwork:
-    """Interfaces and rules as the kernel has them now."""
+    """Implements `HostNetwork`."""
 
     def __init__(self) -> None:
         self._rules: tuple[Rule, ...] | None = None  # as they were last read
@@ -75,7 +75,7 @@ class LocalNetwork:
             return self._rules
 
     def _may_rules_have_changed(self) -> bool:
-        """Take all notifications about rules; return False only if there was certainly none."""
+        """Drain the pending rule notifications; return False only if there was certainly none."""
         has_changed = self._rule_events is None
         try:
             if self._rule_events is None:
@@ -144,7 +144,7 @@ class LocalNetwork:
         run(*systemd_run_command(*kill, options=("--wait", "--pipe")))
 
     def show(self, *command: str) -> str:
-        """It needs a transient unit, too."""
+        """Run the command in a transient unit, because the agent has no network privileges."""
         options, quiet = ("--wait", "--pipe"), ("LogLevelMax=notice",)
         return run(*systemd_run_command(*command, options=options, properties=quiet))
 
@@ -152,7 +152,7 @@ class LocalNetwork:
         from nodeagent.machine.network import port_probe
 
         try:
-            for peer in peers:  # one by one, since there may be more than file descriptors
+            for peer in peers:  # one by one, since there may be more peers than file descriptors
                 port_probe.send(address, {f"udp/{port}/{peer}"}, interface)
         except OSError as error:
             raise HostError("send through", interface, error) from error

@@ -4,12 +4,12 @@ It runs on all machines at once, as `python3 -c SOURCE ADDRESS PORTS ENDPOINTS`,
 the standard library. A port is written `tcp/8300`, and an endpoint `tcp/8300/192.0.2.11`.
 
 A refused connection shows nothing, because a firewall can refuse too. So each machine listens on
-its ports, until its standard input ends. UDP is judged by the receiver: VXLAN sends no answers, and
-a firewall that passes it need not pass any.
+its ports, until its standard input ends. The receiver reports on UDP, because VXLAN sends no
+replies, and a firewall that allows VXLAN need not allow replies.
 
-Each line `?` on standard input gets a line of JSON. The first answer has the ports that it listens
-on. Each later one sends the packets once more, and has all endpoints that are known to work: for
-TCP with the receiver's address, and for UDP with the sender's.
+For each line `?` on standard input, it prints a line of JSON. The first line lists the ports that
+it listens on. For each later `?`, it sends the packets again, and lists all endpoints that are
+known to work: for TCP with the receiver's address, and for UDP with the sender's.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import sys
 import time
 
 CONNECT_TIMEOUT_S = 2.5  # Linux sends a second SYN after one second
-IDLE_TIMEOUT_S = 60  # without any line, whoever has started it is gone
-BACKLOG = 1024  # the kernel completes so many connections, and none is accepted
+IDLE_TIMEOUT_S = 60  # without input for this long, the caller is assumed to be gone
+BACKLOG = 1024  # the kernel completes this many connections; `accept` is never called
 PAYLOAD = b"nodeagent probe"
 
 
 def listen(address: str, ports: list[str]) -> dict[str, socket.socket]:
-    """Return a socket for each of these ports that no other program has."""
+    """Return a socket for each of these ports that is not already in use."""
     listeners = {}
     for port in ports:
         protocol, number = port.split("/")
@@ -45,7 +45,7 @@ def listen(address: str, ports: list[str]) -> dict[str, socket.socket]:
 
 
 def received(listeners: dict[str, socket.socket]) -> set[str]:
-    """Return the port and the sender of each datagram that has come since the last call."""
+    """Return the port and the sender of each datagram that has arrived since the last call."""
     found = set()
     for port, listener in listeners.items():
         with contextlib.suppress(OSError):
@@ -96,7 +96,7 @@ def main(address: str, ports: str, endpoints: str) -> None:
         if line != "?\n":
             continue
         if not is_first:
-            # UDP's entries are those of other senders, so its packets are always sent.
+            # The UDP entries describe other senders, so UDP packets are always sent.
             done = {each for each in working if each.startswith("tcp")}
             working |= send(address, set(endpoints.split()) - done)
             working |= received(listeners)

@@ -26,13 +26,14 @@ if TYPE_CHECKING:
 
 LIFETIME_S = 3.0  # of one query, over all servers that are tried
 CONSUL = ("127.0.0.1", port_numbers.CONSUL_DNS_PORT)
-# Where there is no systemd-resolved, Consul answers there instead; see agent/steps/dns.py.
+# Where there is no systemd-resolved, Consul listens on this address instead; see
+# agent/steps/dns.py.
 CONSUL_LINK_LOCAL = (port_numbers.DNS_ADDRESS, 53)
 
 _IP_UNICAST_IF = 50  # linux/in.h; Python has no name for it
 _RESOLVED = "org.freedesktop.resolve1"
 _MANAGER = (_RESOLVED, "/org/freedesktop/resolve1", f"{_RESOLVED}.Manager")
-# One of these changes whenever its settings do.
+# One of these paths is modified whenever the settings of systemd-resolved change.
 _RESOLVED_STATE = (
     Path("/run/systemd/resolve/netif"),  # where it stores each interface's settings
     Path("/run/systemd/resolve"),  # where it writes its resolv.conf
@@ -56,7 +57,7 @@ class DnsResolver:
         try:
             try:
                 return _query_consul(CONSUL, name)
-            except ConnectionRefusedError:  # it listens on the other one, or on none
+            except ConnectionRefusedError:  # it listens on the other address, or not at all
                 return _query_consul(CONSUL_LINK_LOCAL, name)
         except TimeoutError as error:
             raise NoAnswer("resolve SRV of", name, LIFETIME_S) from error
@@ -167,7 +168,7 @@ def _resolve_records(resolver: Resolver, name: str, kind: str) -> list[Any]:
 def _domains_routed_to_consul(output: str, interface: str) -> tuple[str, ...]:
     """Return an interface's domains; () unless Consul is a server that systemd-resolved reaches.
 
-    `output` has the properties DNSEx and Domains, each as JSON in a line of its own.
+    `output` contains the properties DNSEx and Domains, each as one line of JSON.
     """
     properties = []
     for line in output.splitlines():
@@ -186,11 +187,12 @@ def _domains_routed_to_consul(output: str, interface: str) -> tuple[str, ...]:
 
 
 def _is_consul_reached_through(link: int) -> bool:
-    """Whether a query that is pinned to the interface with this index gets to Consul's address.
+    """Whether a query that is pinned to the interface with this index reaches Consul's address.
 
-    systemd-resolved pins its queries to the interface under which it lists a server. Since 252 that
-    is lo for a server on this machine. Before, it is the interface that the server was set for,
-    which needs the route that nodeagent-dns.service adds. This only looks up the route.
+    systemd-resolved pins its queries to the interface under which it lists a server. Since systemd
+    252, that is lo for a server on this machine. In older versions, it is the interface that the
+    server was set for, which needs the route that nodeagent-dns.service adds. This only looks up
+    the route.
     """
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.setsockopt(socket.IPPROTO_IP, _IP_UNICAST_IF, struct.pack("!I", link))
@@ -209,9 +211,10 @@ def _address_and_port(server: list[Any]) -> tuple[str, int]:
     return address, port
 
 
-# -- Sends and receives DNS messages over TCP, each prefixed with its length (RFC 1035, 4.2.2).
+# -- DNS over TCP
 #
-# dnspython can do that too, but its module for it takes more than a megabyte of memory.
+# Each message is prefixed with its length (RFC 1035, 4.2.2). dnspython implements this too, but
+# that module takes more than a megabyte of memory.
 
 
 def query_by_tcp(server: Endpoint, message: bytes, timeout_s: float) -> bytes:

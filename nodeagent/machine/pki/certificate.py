@@ -1,6 +1,7 @@
-"""What the program knows of a certificate.
+"""The `Certificate` type, and the validity period of each kind of certificate.
 
-It is not in model.py, because the helper process for cryptography needs none of the rest.
+They are not in model.py, because the helper process for cryptography needs nothing else from that
+module.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ from typing import Literal
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S, HOUR_S
 
-# A Consul server's lifetime is `consul.certificate_lifetime` in the spec.
+# The lifetime of a Consul server's certificate is `consul.certificate_lifetime` in the spec.
 
-# The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
+# The lifetime of the certificate on an Engine's port. Renewing it requires an Engine restart.
 ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S
 # As in SwarmKit (ca/certificates.go, RootCAExpiration).
 CA_LIFETIME_S = 20 * 365 * DAY_S
@@ -43,7 +44,7 @@ class Certificate:
     ) -> Literal["not valid yet", "in date", "due for renewal", "expired"]:
         """Return whether the certificate is valid at `now`, and whether it should be renewed.
 
-        To learn the latter, pass `lifetime_s`, for which a new one would be valid, and `authority`,
+        To check for renewal, pass `lifetime_s`, the validity of a new certificate, and `authority`,
         the CA that would sign it. Renewal is due when less than half of that time is left,
         including after expiry. A certificate that lasts as long as its CA is never due, because a
         CA signs nothing beyond its own expiry.

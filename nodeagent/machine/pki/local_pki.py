@@ -1,8 +1,8 @@
 """Implements `Pki`, keys and certificates, with the `cryptography` library.
 
-Of keys that several nodes must have, only a seed of 32 bytes is stored: HKDF derives any number of
+For keys that several nodes share, only a seed of 32 bytes is stored: HKDF derives any number of
 keys from it. So every server has the CA's private key without a file for it, and can issue
-certificates by itself. Keys that belong to one node are random.
+certificates independently. Keys that belong to one node are random.
 
 Derived keys and the CA's certificate have to be the same, byte for byte, on every node and in every
 later version. So their inputs must never change: the curve, the names of purposes, and the order of
@@ -28,7 +28,7 @@ from nodeagent.machine.pki.seeds import CURVE, SEALING, SeedKeys
 
 MAX_COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
 _PEM = serialization.Encoding.PEM
-_PARSE_ERRORS = (  # what the library raises for a certificate, a request or a key that was damaged
+_PARSE_ERRORS = (  # raised by the library for a damaged certificate, request or key
     ValueError,
     UnsupportedAlgorithm,
     KeyError,  # of cryptography 48, for a name with an unknown type of string
@@ -39,13 +39,13 @@ _PARSE_ERRORS = (  # what the library raises for a certificate, a request or a k
 
 
 class LocalPki(SeedKeys):
-    """Does the cryptography; it uses nothing outside but the system's source of randomness.
+    """Performs the cryptography. Its only external input is the system's source of randomness.
 
     Certificates and signing requests are PEM texts, and times are seconds since 1970. `Pki` in
-    machine/protocols.py says what each method is for.
+    machine/protocols.py documents the methods.
     """
 
-    # -- the CA
+    # -- Certificate authority
 
     def authority(self, seed: Secret, now: float, name: str = "nodeagent cluster CA") -> str:
         key = self._authority_key(seed)
@@ -72,7 +72,7 @@ class LocalPki(SeedKeys):
         key = self._authority_key(seed)
         return _load_certificate(authority).public_key() == key.public_key()
 
-    # -- issuing certificates
+    # -- Issuing certificates
 
     def issue(
         self,
@@ -177,7 +177,7 @@ class LocalPki(SeedKeys):
         )
         return _sign_to_pem(builder, ca_key)
 
-    # -- reading and verifying certificates
+    # -- Reading and verifying certificates
 
     def certificates(self, pem: str) -> tuple[Certificate, ...]:
         try:
@@ -202,7 +202,7 @@ class LocalPki(SeedKeys):
         except (*_PARSE_ERRORS, TypeError):  # TypeError: the key is encrypted
             return False
 
-    # -- encryption for the servers
+    # -- Encryption for the servers
 
     def seal(self, authority: str, text: Secret) -> str:
         key = _load_certificate(authority).public_key()
@@ -247,7 +247,7 @@ def _alternative_names(
 
 
 def _utc_time(now: float) -> datetime.datetime:
-    """Return a time in UTC, in whole seconds as certificates have it."""
+    """Return a time in UTC, in whole seconds as in certificates."""
     return datetime.datetime.fromtimestamp(int(now), datetime.timezone.utc)
 
 
@@ -258,7 +258,7 @@ def _base_builder(
     end: datetime.datetime,
     now: float,
 ) -> x509.CertificateBuilder:
-    """Return a builder with what all certificates have: subject, issuer, key and validity."""
+    """Return a builder with the common fields: subject, issuer, key and validity."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

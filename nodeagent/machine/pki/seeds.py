@@ -1,8 +1,8 @@
 """The part of `Pki` that needs no certificates: seeds, and the keys that are derived from them.
 
-It is all that a server needs to admit a worker. The library's `x509`, which local_pki.py adds,
-would double the time that the helper process takes to start. local_pki.py says why derivations
-never change.
+It is all that a server needs to admit a worker. The library's `x509` module, which local_pki.py
+imports, would double the time that the helper process takes to start. local_pki.py explains why the
+derivations must never change.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ from nodeagent.core.errors import Secret
 CURVE = ec.SECP256R1()  # supported by all TLS of the last ten years, and by Consul 1.8
 # SEC 2, 2.4.2: the order of the curve's group; private keys are 1 to N - 1.
 ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-# RFC 9180 (HPKE), for what workers send to the servers through Consul's KV, where others can read.
+# RFC 9180 (HPKE), for data that workers send to the servers through Consul's KV store, where other
+# nodes can read it.
 SEALING = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 SEED_BYTES = 32
 
 
 class SeedKeys:
-    """Makes seeds, derives keys from them, and decrypts with the CA's key."""
+    """Generates seeds, derives keys from them, and decrypts with the CA's key."""
 
     def seed(self) -> Secret:
         random_bytes = os.urandom(SEED_BYTES)

@@ -1,1 +1,1 @@
-"""How `diagnose` inspects a machine: with short timeouts, and without leaving a change."""
+"""The probes of `diagnose`, which inspect a machine with short timeouts and change nothing."""

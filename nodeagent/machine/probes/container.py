@@ -1,8 +1,9 @@
-"""Starts a container that ends at once, to find out whether the Engine can start any.
+"""Starts a container that exits immediately, to test whether the Engine can start containers.
 
 It has no image, like the builder's `FROM scratch` (moby daemon/create.go), and runs this machine's
 own `true` from read-only mounts. The Engine removes it when it ends or fails to start, and at its
-own next start. One that was created by a process that was then killed is removed by the next probe.
+own next start. If the probing process is killed after it has created the container, the next probe
+removes it.
 
 This module imports little, so that the container can start while `diagnose` is still importing its
 checks.
@@ -26,7 +27,7 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun
 
-CALL_TIMEOUT_S = 30.0  # of the thread's calls; `result` does not wait so long
+CALL_TIMEOUT_S = 30.0  # of the thread's calls; `result` gives up sooner
 MAX_AGE_S = 120.0  # an older container is left over, even if its process id is in use again
 MAX_RESPONSE_BYTES = 1_048_576
 PROGRAM_DIRECTORIES = ("/usr", "/bin", "/lib", "/lib64")
@@ -35,7 +36,7 @@ _MALFORMED_RESPONSE = (ValueError, KeyError, TypeError, AttributeError)
 
 
 class _Connection(http.client.HTTPConnection):
-    """A connection that is never opened again, which would start an Engine that has stopped."""
+    """A connection that never reconnects, because reconnecting would start a stopped Engine."""
 
     auto_open = 0
 
@@ -63,7 +64,7 @@ def _read_body(response: http.client.HTTPResponse) -> Any:
 
 
 class ContainerProbe:
-    """One run of the container. The constructor begins it, in a thread."""
+    """One run of the container. The constructor starts it in a thread."""
 
     def __init__(self) -> None:
         self.is_used = False  # its result has been asked for
@@ -107,7 +108,8 @@ class ContainerProbe:
         if status != http.client.CREATED:
             return ContainerRun(stage="create", status=status, error=str(answer["message"]))
         self._outcome = ContainerRun(stage="start", is_late=True)
-        # Before the start, or the container may be gone. The headers come at once, the body later.
+        # Send the wait request before the start, or the container may already be removed. The
+        # response's headers arrive immediately, and its body when the container exits.
         waiter.request("POST", f"/containers/{name}/wait?condition=next-exit")
         with waiter.getresponse() as ending:
             status, answer = engine.call("POST", f"/containers/{name}/start")
@@ -119,7 +121,7 @@ class ContainerProbe:
 
 
 def _describe_engine_unit() -> str:
-    """Ask systemd directly: `diagnose` reads its units only after the imports, which is later."""
+    """Query systemd directly, because `diagnose` reads the units only after its imports."""
     command = ("systemctl", "show", "-p", "ActiveState,ExecStart", paths.ENGINE_UNIT)
     return subprocess.run(
         command,
@@ -165,7 +167,7 @@ def _container_config(engine_unit: str) -> dict[str, object]:
 
 
 def _remove_leftovers(engine: _Connection) -> None:
-    """Remove the containers of earlier probes, but not of those that are running now."""
+    """Remove the containers of earlier probes, except for probes that are still running."""
     filters = urllib.parse.quote(json.dumps({"label": [PROBE_LABEL]}))
     _, containers = engine.call("GET", f"/containers/json?all=1&filters={filters}")
     for container in containers:

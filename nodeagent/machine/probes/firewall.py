@@ -38,7 +38,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _in_own_thread(work: Callable[[contextlib.ExitStack], T]) -> T:
-    """Namespaces are per thread. Raises HostError if the copy cannot be set up."""
+    """Run `work` in a new thread, because each thread has its own network namespace.
+
+    Raises HostError if the copy cannot be set up.
+    """
     results: list[T] = []
     errors: list[Exception] = []
 
@@ -62,7 +65,8 @@ def _copy_network(
 ) -> dict[str, int]:
     """Set up the namespaces without rules, and return them by the interface that leads there.
 
-    `beyond` has the addresses in each. The node's own is under `NODE`, and this thread is in it.
+    `beyond` lists the addresses in each namespace. The node's own namespace has the key `NODE`, and
+    this thread is left in it.
     """
     own_addresses = {network.interface: network.address, **network.bridges}
     namespaces = {name: _new_namespace(opened) for name in (*own_addresses, NODE)}
@@ -95,9 +99,9 @@ def _load_rules(network: NetworkSetup) -> None:
         _run_in_namespace(command, rules)
 
 
-# -- Packets to and from the machine itself.
+# -- The machine's own packets
 
-# A veth delivers a packet while it is sent. This is for those that the kernel has postponed.
+# A veth delivers a packet synchronously. This timeout covers packets that the kernel has deferred.
 PACKET_TIMEOUT_S = 0.1
 _COUNTED_DROP = re.compile(r"(?m)^(?:\[[1-9]\S* (-A .* -j (?:DROP|REJECT).*)|:(\S+) DROP \[[1-9])")
 
@@ -145,7 +149,7 @@ def _test_packets(
         if dropped_after:
             _remove_nft_tables(network)
             _load_rules(network)
-        with contextlib.suppress(subprocess.CalledProcessError):  # then they are dropped still
+        with contextlib.suppress(subprocess.CalledProcessError):  # the packets stay dropped
             for command in commands:
                 _run_in_namespace(command, "")
         dropped_after.append(send(dropped, PACKET_TIMEOUT_S * timeout_factor))
@@ -157,9 +161,10 @@ def _test_packets(
 def _send_all(
     namespaces: Mapping[str, int], node: int, packets: Collection[Packet], timeout_s: float
 ) -> frozenset[Packet]:
-    """Send them at once, each between sockets of its own; return those that have not arrived.
+    """Send all packets at once, each from its own socket; return the packets that were lost.
 
-    `namespaces` has that of each address. The thread is in the one of the `node` afterwards.
+    `namespaces` maps each address to its namespace. Afterwards the thread is in the namespace
+    `node`.
     """
     with contextlib.ExitStack() as sockets, selectors.DefaultSelector() as receivers:
         listening: dict[tuple[str, str, int], socket.socket] = {}
@@ -211,14 +216,14 @@ def _counted_drops(network: NetworkSetup) -> Iterator[str]:
 
 
 def _remove_nft_tables(network: NetworkSetup) -> None:
-    """iptables-restore replaces the rules of a table, and nft adds to them."""
+    """Delete the nft tables before a reload: unlike iptables-restore, nft appends to a table."""
     for loader, rules in network.rules.items():
         tables = re.findall(r"(?m)^table \S+ \S+", rules)
         if tables:
             _run_in_namespace(loader, "".join(f"delete {table}\n" for table in tables))
 
 
-# -- Connections between other machines and containers.
+# -- Connections of containers
 
 
 def probe_paths(network: NetworkSetup, timeout_factor: float) -> list[str]:
@@ -250,7 +255,7 @@ def _test_paths(
 def _test_path(
     network: NetworkSetup, path: NetworkPath, namespaces: dict[str, int], timeout_s: float
 ) -> str:
-    """Connect to a container's published port, or from a container without one to the outside.
+    """Connect to a container's published port or, without one, from the container outwards.
 
     Returns the error, or "".
     """
@@ -271,7 +276,7 @@ def _test_path(
 
 
 def _new_namespace(opened: contextlib.ExitStack) -> int:
-    """Move this thread into a new network namespace, and return a descriptor of that."""
+    """Move this thread into a new network namespace, and return its file descriptor."""
     if _libc.unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "no network namespace can be made")
     namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)

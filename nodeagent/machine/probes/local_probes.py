@@ -1,8 +1,8 @@
 """Inspects this machine for `diagnose`, without leaving any change and with short timeouts.
 
-The protocol `Probes` in machine/probes/protocol.py documents the methods. What is absent is None or
-empty. What this process is not allowed to see raises PermissionError, which is no fault of the
-machine. Any other failure raises HostError.
+The protocol `Probes` in machine/probes/protocol.py documents the methods. A missing object is
+returned as None or as an empty value. An object that this process may not read raises
+PermissionError, which is not a fault of the machine. Any other failure raises HostError.
 
 Libraries that are slow to import and seldom needed, such as cryptography, are imported where they
 are used: `diagnose` has to finish within 2 s.
@@ -82,7 +82,7 @@ class LocalProbes:
     """Implements `Probes`. The factor for all timeouts is measured once, by the constructor."""
 
     def __init__(self, container_probe: ContainerProbe | None = None) -> None:
-        """`container_probe` has been begun early; the first `run_container` returns its result."""
+        """`container_probe` was started early; the first `run_container` returns its result."""
         self._container_probe = container_probe
         self.timeout_factor = max(
             timeout_factor_for_pressure(self._read_if_possible("/proc/pressure/cpu")),
@@ -113,7 +113,7 @@ class LocalProbes:
         return ""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
-        # What cannot be read counts as absent, as in a shell.
+        # An unreadable path counts as absent, as in a shell.
         return tuple(sorted(globbing.glob(pattern)))
 
     def stat(self, path: str) -> Stat | None:
@@ -342,8 +342,8 @@ class LocalProbes:
         return interfaces
 
     def listeners(self) -> list[dict[str, Any]]:
-        # UDP has no LISTEN state: a socket that is bound and not connected listens. Only root
-        # sees which process has another user's socket.
+        # UDP has no LISTEN state: a socket that is bound and not connected listens. Only root sees
+        # which process owns another user's socket.
         import psutil
 
         listeners = []
@@ -474,15 +474,15 @@ def _distinguished_name(name: Any) -> str:
     return ",".join(attributes)
 
 
-# -- Sends one GET request with Python's http.client, to a Unix socket or over TCP.
+# -- HTTP requests
 #
 # Checks need the status and the headers of any response, so the calls of the Docker SDK and
-# py-consul are of no use to them. Importing those libraries would take longer than all their
-# requests.
+# py-consul are of no use to them. Importing those libraries would also take longer than all
+# requests together, so http.client is used.
 
 MAX_RESPONSE_BYTES = 4_194_304
 _CONSUL_API_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1/")
-_NOT_QUOTED = "%/?:@!$&'()*+,;="  # RFC 3986: what a path or a query may have, or is quoted already
+_NOT_QUOTED = "%/?:@!$&'()*+,;="  # RFC 3986: allowed in a path or query, or already quoted
 
 
 def _http_get(
@@ -513,10 +513,11 @@ def _http_get(
             return response.status, by_name, response.read(MAX_RESPONSE_BYTES)
 
 
-# -- Tests whether directories are writable, with unnamed temporary files that leave no trace.
+# -- Write tests
 #
-# A separate process does the writing: a process that writes to a frozen file system cannot be
-# killed, and that must not keep `diagnose` from exiting.
+# Directories are tested with unnamed temporary files, which leave no trace. A separate process does
+# the writing: a process that writes to a frozen file system cannot be killed, and that must not
+# keep `diagnose` from exiting.
 
 # It prints one line for each directory: the error, or nothing. For O_TMPFILE, see open(2).
 _PROBE_SCRIPT = """

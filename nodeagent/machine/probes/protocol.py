@@ -1,9 +1,9 @@
 """The protocol through which `diagnose` inspects a machine, and the plain data that it returns.
 
-It is separate from `protocols.py` because `diagnose` has to work where the rest need not: as any
-user, without a spec, on a machine that hangs. So each probe has a short timeout of its own, and can
-reach any program, port or socket, while steps get only the calls that they need. `local_probes.py`
-implements it for this machine; the tests of checks use a fake made of tables.
+It is separate from `machine/protocols.py` because `diagnose` has to work where other code does not:
+as any user, without a spec, and on a machine that hangs. So each probe has a short timeout of its
+own, and can reach any program, port or socket, while steps can make only the calls that they need.
+`local_probes.py` implements it for this machine; the tests of checks use a fake made of tables.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ PROBE_LABEL = "nodeagent.probe"
 COMMAND_TIMEOUT_S = 1.0
 
 
-NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source says more
+NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source sets more
 
 
 @frozen_dataclass
 class Stat:
-    """A file or directory. If the path is a symbolic link, this is what the link leads to."""
+    """A file or directory. If the path is a symbolic link, this describes the link's target."""
 
     mode: int  # permission bits
     uid: int
@@ -72,7 +72,7 @@ class WriteTarget:
 
 @frozen_dataclass
 class NetworkPath:
-    """The path to a TCP port that a container on a bridge publishes; port 0: its path out."""
+    """The path to a bridged container's published TCP port; with port 0, its outbound path."""
 
     bridge: str
     address: str  # the container's
@@ -111,13 +111,13 @@ class PacketResult:
     """Which packets a copy of the firewall drops."""
 
     dropped: frozenset[Packet] = frozenset()
-    rules: Sequence[str] = ()  # of iptables, with a drop that has counted any packet
-    dropped_after: Sequence[frozenset[Packet]] = ()  # each attempt, up to one that lets all pass
+    rules: Sequence[str] = ()  # the iptables rules that have dropped a packet
+    dropped_after: Sequence[frozenset[Packet]] = ()  # for each attempt, until nothing is dropped
 
 
 @frozen_dataclass(kw_only=True)
 class ContainerRun:
-    """How far a container that runs `true` has got."""
+    """The last stage that a container running `true` has reached."""
 
     stage: str  # create | start | end
     is_late: bool = False  # the Engine has not finished that stage in time
@@ -129,8 +129,8 @@ class ContainerRun:
 class Probes(Protocol):
     """Inspects this machine; no method leaves anything changed.
 
-    What is absent is None or empty. What cannot be inspected raises HostError, and what only root
-    may see raises PermissionError, which is no fault of the machine.
+    A missing object is returned as None or as an empty value. A failed inspection raises HostError.
+    An object that only root may read raises PermissionError, which is not a fault of the machine.
 
     Every call ends within its `timeout_s`, multiplied by `timeout_factor`.
     """
@@ -151,7 +151,7 @@ class Probes(Protocol):
 
     def stat(self, path: str) -> Stat | None: ...
     def space(self, path: str) -> Space | None:
-        """Describe the file system on which a path is."""
+        """Describe the file system that contains a path."""
 
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Return a program's standard output; raises HostError if it fails or is not installed."""
@@ -196,7 +196,7 @@ class Probes(Protocol):
         """
 
     def addresses(self, name: str) -> tuple[str, ...]:
-        """Return a name's IPv4 addresses as any program gets them; raises HostError for none."""
+        """Return a name's IPv4 addresses from the system's resolver; raises HostError if none."""
 
     def run_container(self, timeout_s: float) -> ContainerRun | None:
         """Run a container without an image, which has PROBE_LABEL and is removed when it ends.
@@ -213,9 +213,9 @@ class Probes(Protocol):
     def probe_packets(
         self, setup: NetworkSetup, packets: Sequence[Packet], attempts: Sequence[Sequence[str]]
     ) -> PacketResult:
-        """Send packets through a copy of the firewall, in namespaces; raises HostError without one.
+        """Send packets through a copy of the firewall; raises HostError if the copy cannot be made.
 
-        Those that are dropped are sent again after the commands of each attempt, on a fresh copy.
+        Dropped packets are sent again after the commands of each attempt, on a fresh copy.
         """
 
     def certificates(self, pem: str) -> list[JsonObject]:
@@ -228,14 +228,15 @@ class Probes(Protocol):
     def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
         """Examine the first certificate in a text.
 
-        Keys: has_key (the text has its private key, too) and is_signed (by one of `authorities`).
+        Keys: has_key (the text also contains its private key) and is_signed (by one of
+        `authorities`).
         """
 
     def clock(self) -> JsonObject:
         """Return the machine's times.
 
         Keys: now (in s since 1970); is_synced (by adjtimex(2); None if that is refused); up_s, how
-        long this machine has been up; uptime_s, the clock by which systemd gives its times. The two
+        long this machine has been up; uptime_s, the clock of systemd's timestamps. The two
         differ in a container, which has its host's clock, and after a suspension.
         """
 
@@ -252,12 +253,12 @@ class Probes(Protocol):
         """
 
     def hostname(self) -> str:
-        """Return the host name as the kernel has it."""
+        """Return the kernel's host name."""
 
     def is_root(self) -> bool: ...
 
 
-# -- How long `diagnose` waits for one connection or command, and how much longer under load.
+# -- Timeouts under load
 
 # A daemon that is slow on a busy machine must not be reported as hung. Busy means that some process
 # waited for a CPU during half of the last 10 s.
@@ -266,7 +267,7 @@ BUSY_TIMEOUT_FACTOR = 3.0
 
 
 def timeout_factor_for_pressure(pressure: str) -> float:
-    """Return the factor for all timeouts, which depends on how much processes wait for a CPU.
+    """Return the factor for all timeouts, which depends on how long processes wait for a CPU.
 
     `pressure` is /proc/pressure/cpu, https://docs.kernel.org/accounting/psi.html; "" where the
     kernel does not measure it.

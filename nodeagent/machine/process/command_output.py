@@ -1,7 +1,7 @@
-"""Receives output of any length from commands: line by line as it comes, or as a verified file.
+"""Receives output of any length from commands: line by line as it arrives, or as a verified file.
 
-Such output is untrusted, so it must not go straight to the terminal, past the standard streams that
-remove escape sequences.
+Such output is untrusted, so it must not reach the terminal directly, bypassing the standard streams
+that remove escape sequences.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _Events = queue.Queue[tuple[str, Event | Exception]]
 
 
 def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
-    """Run commands at once, and yield each event with the name of its command.
+    """Run commands concurrently, and yield each event with the name of its command.
 
     The threads are daemons, so that a command that never ends does not delay the program's exit.
     """
@@ -50,7 +50,7 @@ def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]
 
 
 def _produce(name: str, producer: Producer, events: _Events) -> None:
-    """Queue a command's lines, and then how it has ended."""
+    """Queue a command's lines, and then its exit code or error."""
 
     def put(line: bytes) -> None:
         events.put((name, line.decode("utf-8", "replace").removesuffix("\n")))
@@ -66,7 +66,7 @@ def _produce(name: str, producer: Producer, events: _Events) -> None:
 
 
 def copy_output(producer: Producer, write: Callable[[bytes], object]) -> int:
-    """Pass a command's output to `write` unchanged and as it comes; return its exit code."""
+    """Pass a command's output to `write` unchanged, as it arrives; return its exit code."""
     read_end, write_end = os.pipe()
     exit_code: Future[int] = Future()
 
@@ -102,15 +102,15 @@ def run_into(command: Sequence[str], output: BinaryIO) -> int:
 
 
 class _RejectedError(Exception):
-    """The file has another digest than it should."""
+    """The file does not have the expected digest."""
 
 
 def receive_file(
     path: Path, write: Callable[[BinaryIO], None], is_intact: Callable[[str], bool]
 ) -> bool:
-    """Have `write` fill a file of mode 600, which appears at `path` if its SHA-256 `is_intact`.
+    """Let `write` fill a file of mode 600; move it to `path` if `is_intact` accepts its SHA-256.
 
-    Returns whether it was; raises HostError if the file cannot be written.
+    Returns whether the digest was accepted. Raises HostError if the file cannot be written.
     """
     try:
         with replacing(path) as (temporary, _):

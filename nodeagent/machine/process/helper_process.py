@@ -89,7 +89,7 @@ class HelperProcess:
         self.running: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it ahead of a request, and have it import the module `preload` meanwhile."""
+        """Start the process ahead of a request, and let it import the module `preload`."""
         with self._lock, contextlib.suppress(OSError):  # the request will report the error
             self._start(self._preload)
 
@@ -102,7 +102,7 @@ class HelperProcess:
         with self._lock:
             try:
                 outcome, result = self._exchange(request, alive)
-            except (OSError, EOFError):  # it has just exited by itself, or was killed
+            except (OSError, EOFError):  # it has just exited when idle, or was killed
                 self.running = None
                 try:
                     outcome, result = self._exchange(request, alive)
@@ -148,11 +148,10 @@ def _new_process(preload: str) -> subprocess.Popen[bytes]:
     return process
 
 
-# -- Starts the helper process for cryptography while the agent is still importing its modules.
-#
-# The first round needs it, and it takes 0.1 s to import its libraries.
+# -- The process for cryptography
 
-# All hosts of a process share it.
+# All hosts of a process share it. The first round needs it, and its imports take 0.1 s, so it is
+# started while the agent is still importing its own modules.
 PKI_PROCESS = HelperProcess("nodeagent.machine.pki.local_pki")
 
 

@@ -1,4 +1,4 @@
-"""What runs in the helper process of helper_process.py: it answers requests until it is idle.
+"""The main loop of a helper process (helper_process.py), which serves requests until it is idle.
 
 Imports are most of that process's work, so it imports only the adapters that are asked for.
 """
@@ -16,7 +16,7 @@ from typing import IO, Any
 from nodeagent.core.errors import HostError
 
 IDLE_S = 5.0  # after which the process exits
-# On a slow or busy machine it stays longer, or it would be started again for each step.
+# On a slow or busy machine it waits longer, or it would be started again for each step.
 IDLE_PER_IMPORT_TIME = 20  # a factor on the time that its imports have taken
 MAX_IDLE_S = 120.0
 

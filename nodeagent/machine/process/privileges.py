@@ -1,4 +1,4 @@
-"""Gives up root's privileges."""
+"""Drops root privileges."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ NOBODY = 65534  # the kernel's overflow id, which a container's user namespace m
 
 
 def become_nobody(limit_s: int) -> None:
-    """If this process is root's, run the rest of it as the user nobody; raises HostError.
+    """If this process runs as root, switch it to the user nobody; raises HostError.
 
-    Import first: that user may not be allowed to read the program. Its other processes cannot read
-    this one's memory, because the change resets PR_SET_DUMPABLE (prctl(2)).
+    Import all modules first, because that user may not be allowed to read the program. The user's
+    other processes cannot read this process's memory, because the change resets PR_SET_DUMPABLE
+    (prctl(2)).
 
     The kernel ends the process after `limit_s`. The agent could not, because it lacks CAP_KILL.
     """

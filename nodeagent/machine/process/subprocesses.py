@@ -19,7 +19,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import CommandTimeout, HostError
 
 TIMEOUT_S = 10  # for a program that returns at once; pass more for one that waits
-# The minimum while apt installs a new machine's packages, perhaps on its only processor. Two
+# The minimum while apt installs a new machine's packages, perhaps on its only CPU. Two
 # programs that hang still end within the watchdog's 60 s.
 BESIDE_APT_TIMEOUT_S = 25
 
@@ -30,7 +30,7 @@ def run(*command: str, timeout_s: float = TIMEOUT_S, input_text: str = "") -> st
     """Run a program and return what it wrote to standard output.
 
     Raises HostError if it is not installed, times out or fails; in the last case with the first
-    line of its error message. Standard input has only `input_text`, so no prompt waits.
+    line of its error message. Standard input contains only `input_text`, so a prompt cannot block.
     """
     if os.path.exists(paths.PACKAGES_PENDING):
         timeout_s = max(timeout_s, BESIDE_APT_TIMEOUT_S)
@@ -67,7 +67,7 @@ def run_to_end(
     environment: Mapping[str, str] | None = None,
     directory: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program whose exit code the caller judges; errors call it `name`.
+    """Run a program and let the caller check its exit code; `name` is its name in errors.
 
     Raises HostError if it cannot be started or times out. Its children are killed with it.
     """
@@ -100,7 +100,7 @@ def run_to_end(
 def version_output(program: str) -> str:
     """Return what a program prints for --version; the result is cached until the file changes.
 
-    Some programs need a tenth of a second of processor time for it. Raises HostError as `run` does.
+    Some programs need 0.1 s of CPU time for it. Raises HostError as `run` does.
     """
     try:
         file = os.stat(program)
@@ -115,15 +115,16 @@ def _cached_version_output(program: str, _mtime_ns: int, _inode: int) -> str:
     return run(program, "--version")
 
 
-# -- Command lines of systemd-run(1), which has the service manager run a command as a transient
-# unit.
-#
-# The command then runs outside the sandbox of the agent's unit, and outlives the calling process.
+# -- Transient units
 
 
 def systemd_run_command(
     *command: str, options: Iterable[str], properties: Iterable[str] = ()
 ) -> list[str]:
-    """Return the words to run; `properties` are the unit's, as NAME=VALUE."""
+    """Return the systemd-run(1) command line that runs a command as a transient unit.
+
+    The command then runs outside the sandbox of the agent's unit, and outlives the calling process.
+    `properties` are the unit's properties, as NAME=VALUE.
+    """
     settings = [f"--property={setting}" for setting in properties]
     return ["systemd-run", "--quiet", "--collect", *options, *settings, *command]

@@ -16,9 +16,9 @@ from nodeagent.machine.model import JsonObject
 
 log = logging.getLogger(__name__)
 
-# -- Runs work in background threads of the agent, and restarts it after a crash.
+# -- Background threads
 
-RESTART_DELAY_S = 60.0  # what has crashed once may crash again at once
+RESTART_DELAY_S = 60.0  # a crashed thread may crash again immediately
 MIN_INTERVAL_S = 0.1  # between two runs of `run_on_events`: many events may come at once
 
 Work = Callable[[threading.Event], None]  # runs until the event is set
@@ -55,12 +55,13 @@ def run_on_events(work: Callable[[], float], wake: threading.Event, stop: thread
     run_with_restarts(repeat, stop)
 
 
-# -- The sockets on which the running agent reports its steps to `diagnose` and `plan`.
+# -- Step report sockets
 #
-# The agent has already imported the steps, which would cost a new process more than the rest of
-# these commands. A response has one line for each step, a JSON object, between BEGIN and END.
+# The running agent reports its steps to `diagnose` and `plan` on these sockets. It has already
+# imported the steps, which would cost a new process more than the rest of these commands. A
+# response has one line for each step, a JSON object, between BEGIN and END.
 
-BEGIN = b"looking\n"  # sent at once; a client that gets none observes the steps itself
+BEGIN = b"looking\n"  # sent at once; a client that does not receive it observes the steps itself
 END = b"end\n"
 BEGIN_TIMEOUT_S = 0.2  # an agent stopped by a signal accepts connections, and sends nothing
 LINE_TIMEOUT_S = 20.0  # an Engine whose Swarm has no leader takes this long to respond

@@ -1,8 +1,9 @@
 """Builds the self-contained file of a release from an installed package, or from a checkout.
 
-`make dist` builds a release's files with it, and a laptop the one for its machines. A file runs on
-every supported Python: it has the dependencies' wheels for all of them unpacked in one directory,
-where compiled modules have the interpreter's version in their names.
+`make dist` uses it to build a release's files, and the user's computer uses it to build the file
+for its machines. A file runs on every supported Python: it contains the dependencies' wheels for
+all of them, unpacked in one directory, where compiled modules have the interpreter's version in
+their names.
 
 The bytes depend on the package's files, the wheels, and the versions of shiv and zlib. They do not
 depend on the time, the umask or the way in which the package was installed.
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 RUNNING_PACKAGE = Path(__file__).parents[2]
 # In the cache: a directory for each set of wheels, and one for each package's built files.
 WHEELS, PROGRAMS, SCRATCH = "wheels", "programs", "scratch"
-# What no command of nodeagent ever imports of its dependencies.
+# Files of the dependencies that nodeagent never imports.
 UNUSED = re.compile(
     r"(^|/)(tests?|__pycache__|bin)/|\.(pyi|pyx|pxd|c|h)$|/RECORD$"
     r"|/WHEEL$|^_?cffi/(?!.*\.(py|so)$)|/sboms/"
@@ -49,7 +50,7 @@ UNUSED = re.compile(
 
 LOCK = "data/wheels.lock"  # in the package
 SOURCE = "source"  # in the lock, in place of a Python: the package has no wheel
-# The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
+# The oldest glibc of a distribution that ships Python 3.10 is 2.35, in Ubuntu 22.04.
 MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1")
 
 #: Dependencies of the wheel that only a build needs. A release's file does not include them.
@@ -64,7 +65,7 @@ WITHOUT_A_BUILD = "or name the file of a release with --program FILE"
 
 @frozen_dataclass
 class PackageContents:
-    """The package `nodeagent`, as its wheel has it."""
+    """The files and requirements of the package `nodeagent`, as in its wheel."""
 
     files: Mapping[str, bytes]  # by their paths in the package
     requires: tuple[str, ...]
@@ -84,7 +85,7 @@ class PackageContents:
 def read_package(directory: Path) -> PackageContents:
     """Read the package in this directory; raises HostError.
 
-    In a checkout, setup.cfg says which files belong to it and what it requires. The metadata of an
+    In a checkout, setup.cfg lists the package's files and requirements. The metadata of an
     editable installation may be out of date.
     """
     hint = f"install nodeagent again, {WITHOUT_A_BUILD}"
@@ -134,7 +135,7 @@ def user_cache() -> Path:
 def cached_file(
     package: PackageContents, processor: str, cache: Path, before_build: Callable[[], None]
 ) -> Path:
-    """Return the package's file in the cache, built first if it is missing; raises as `build`."""
+    """Return the package's cached file, and build it if it is missing; raises like `build`."""
     _check_processor(processor)
     file = cache / PROGRAMS / package.digest()[:16] / package.file_name(processor)
     if not release_file.is_release(file):
@@ -146,9 +147,9 @@ def cached_file(
 
 
 def build(package: PackageContents, processor: str, file: Path, cache: Path) -> None:
-    """Write the self-contained file for this processor, atomically. The wheels stay in `cache`.
+    """Write the self-contained file for an architecture, atomically. Wheels stay in `cache`.
 
-    Raises UsageError for a processor that is not supported, and HostError if a tool is missing or
+    Raises UsageError for an unsupported architecture, and HostError if a tool is missing or
     fails, or if the cache cannot be used.
     """
     _check_processor(processor)
@@ -201,7 +202,7 @@ def _build(
 
 
 def _unpack(wheel: Path, site: Path) -> None:
-    """Add a wheel's files; of two with the same name the first stays."""
+    """Add a wheel's files; if two files have the same name, the first is kept."""
     with zipfile.ZipFile(wheel) as archive:
         for name in archive.namelist():
             if not UNUSED.search(name) and not name.endswith("/") and not (site / name).exists():
@@ -221,7 +222,7 @@ def _write_package(package: PackageContents, site: Path) -> None:
 
 
 def pack(site: Path, file: Path, processor: str) -> None:
-    """Pack `site` into one file, which explains itself on a machine where it cannot run.
+    """Pack `site` into one file, which prints the reason on a machine where it cannot run.
 
     shiv's archive is written beside `site`, and then compressed with our own `__main__.py`.
     """
@@ -243,14 +244,15 @@ def pack(site: Path, file: Path, processor: str) -> None:
         temporary.chmod(0o755)
 
 
-# -- Downloads the wheels that a release's file includes: for Linux, and for each supported Python.
+# -- Downloading wheels
 #
-# Root runs them on every node. So they are those that the package's lock names, and pip refuses a
-# file with another hash. tools/lock_wheels.py writes that lock.
+# A release's file includes wheels for Linux, for each supported Python. Root runs them on every
+# node, so only the wheels in the package's lock file are used, and pip refuses a file with a
+# different hash. tools/lock_wheels.py writes the lock file.
 
 
 def _cached_wheels(lock: str, processor: str, cache: Path, scratch: Path) -> list[Path]:
-    """Return the wheels in this text of a lock, those for lower Pythons first.
+    """Return the wheels that the lock file's text lists, with those for older Pythons first.
 
     They are downloaded once. The caller holds the cache's lock. Raises HostError if pip fails.
     """
@@ -290,7 +292,7 @@ def build_from_source(requirements: Sequence[str], scratch: Path) -> list[Path]:
 
 
 def run_pip(command: Sequence[str], requirements: Sequence[str], scratch: Path) -> list[Path]:
-    """Return the files that a command makes, whose last option takes their directory."""
+    """Run pip and return the files it creates; `command` ends with the output directory option."""
     if not requirements:
         return []
     directory = tempfile.mkdtemp(dir=scratch)
@@ -308,7 +310,7 @@ def run_pip(command: Sequence[str], requirements: Sequence[str], scratch: Path) 
     return sorted(Path(directory).iterdir())
 
 
-# -- Runs pip and shiv, with which a release's file is built.
+# -- Running pip and shiv
 
 
 def _check_installed() -> None:

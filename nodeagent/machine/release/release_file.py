@@ -1,4 +1,7 @@
-"""Reads what the self-contained file of a release says about itself, without running it."""
+"""Reads the version and architecture of a release's self-contained file, without running it.
+
+It also lists the supported Python versions and architectures.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,14 @@ ZIP_ERRORS = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError
 
 @frozen_dataclass
 class ReleaseIdentity:
-    """`__version__` and `__build__` of a program; the same in its files for all processors."""
+    """`__version__` and `__build__` of a program; the same for all architectures."""
 
     version: str
     build: str  # "" before 0.2.0
 
 
 def release_identity(file: Path) -> ReleaseIdentity:
-    """Return the version and build in a file; raises UsageError if it is no release's file."""
+    """Return the version and build in a file; raises UsageError if it is not a release's file."""
     identity = parse_identity(_read_module(file, VERSION_MODULE))
     if identity is None:
         raise UsageError(
@@ -44,7 +47,7 @@ def release_identity(file: Path) -> ReleaseIdentity:
 
 
 def parse_identity(module: str) -> ReleaseIdentity | None:
-    """Return what the text of nodeagent/__init__.py says; None if it has no version."""
+    """Parse the text of nodeagent/__init__.py; None if it has no version."""
     version = re.search(r'^__version__ = "([\w.+!-]+)"$', module, re.MULTILINE | re.ASCII)
     build = re.search(r'^__build__ = "(\w+)"$', module, re.MULTILINE | re.ASCII)
     if version is None:
@@ -53,9 +56,10 @@ def parse_identity(module: str) -> ReleaseIdentity | None:
 
 
 def release_processor(file: Path) -> str:
-    """Return which processor a release's file is for, as `uname -m` names it; "" if unknown.
+    """Return the architecture of a release's file, as `uname -m` prints it; "" if unknown.
 
-    The archive's `__main__.py` names it. For the first release, only the file's name does.
+    It is recorded in the archive's `__main__.py`. For the first release, it is only in the file's
+    name.
     """
     try:
         main = _read_module(file, "__main__.py")
@@ -67,7 +71,7 @@ def release_processor(file: Path) -> str:
 
 
 def is_release(file: Path, identity: ReleaseIdentity | None = None) -> bool:
-    """Whether a file is a release's; with `identity`, one of that build."""
+    """Whether a file is a release's file and, if `identity` is given, is from that build."""
     try:
         found = release_identity(file)
     except UsageError:
@@ -76,7 +80,7 @@ def is_release(file: Path, identity: ReleaseIdentity | None = None) -> bool:
 
 
 def file_of_same_build(file: Path, processor: str) -> Path | None:
-    """Return `file` if it is for this processor, or else such a file of its build beside it."""
+    """Return the file of the same build for this architecture: `file`, or another in its folder."""
     identity = release_identity(file)
     for candidate in (file, *sorted(file.parent.glob("*.pyz"))):
         if release_processor(candidate) == processor and is_release(candidate, identity):

@@ -1,1 +1,1 @@
-"""Other machines, through OpenSSH's client."""
+"""Access to other machines, through OpenSSH's client."""

@@ -1,7 +1,8 @@
 """Runs commands on other machines with OpenSSH's client, using the user's keys and settings.
 
-All verbs that work on a cluster from the owner's computer use it. ssh never prompts for a password:
-if the user's keys and agent are not accepted, it fails at once, with the command that shows why.
+All commands that work on a cluster from the user's computer use it. ssh never prompts for a
+password: if the user's keys and agent are not accepted, it fails at once, with the command that
+shows why.
 
 The machine at an address may be hostile. So its host key is checked, neither the agent nor X11 is
 forwarded to it, the size of its output is limited, and nothing that we send can be interpreted as a
@@ -34,26 +35,26 @@ CONNECT_TIMEOUT_S = 10
 CONTROL_PERSIST_S = 20  # how long an idle connection stays open for the next command
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
 SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
-MAX_OUTPUT_BYTES = 4 * 2**20  # of output; the longest describes how an Engine was installed
+MAX_OUTPUT_BYTES = 4 * 2**20  # the longest real output describes how an Engine was installed
 MAX_LINE_BYTES = 4096
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 CHUNK_BYTES = 2**16  # read or written at once
-# What `sudo -n` says, in the words of sudo and of sudo-rs.
+# The error message of `sudo -n`, in both sudo and sudo-rs.
 _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authentication) is req")
-# What root gets where a cloud image has a user of its own: cloud-init's `disable_root_opts`.
+# The message for root on a cloud image with its own default user: cloud-init's `disable_root_opts`.
 _NAMES_OTHER_USER = re.compile(r'Please login as the user "([a-z_][a-z0-9_.-]{0,31})"')
 # The ForceCommand for root in the images of DigitalOcean's marketplace, during their first boot.
 _ASKS_TO_WAIT = "Please wait while we get your droplet ready"
 
 
-# -- Looks up machines' host keys in known_hosts files, and replaces one that has changed.
+# -- Host keys
 
 
 class HostKeyMismatch(HostError):
-    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
+    """Machines' host keys differ from known_hosts; `commands` remove the stored keys.
 
-    It is either an attacker or a new machine with the address of an old one. Only the owner can
-    decide which.
+    The cause is either an attacker or a new machine that has an old machine's address. Only the
+    user can decide which.
     """
 
     def __init__(self, machines: str, keys: str, commands: str) -> None:
@@ -93,10 +94,11 @@ class KnownHosts:
         return HostKeyMismatch(machine, present_key, " && ".join(commands))
 
     def replace_key(self, line: str) -> list[str]:
-        """Write this line to the cluster's file, and to each other one that has the machine.
+        """Write this line to the cluster's file, and to every other file that lists the machine.
 
-        Returns those files. All lose the old key before any gets the new one: ssh accepts a key
-        that one file has, so the rest would never be corrected after an interruption.
+        Returns those files. The old key is removed from all files before the new key is added to
+        any: ssh accepts a key that is in any one file, so the rest would never be corrected after
+        an interruption.
         """
         files = [self.files[0], *(file for file in self.files[1:] if self._entries(file))]
         for file in files:
@@ -128,14 +130,15 @@ class KnownHosts:
             return ""
 
 
-# -- A script on another machine that runs for as long as this process does, such as a lock's
-# holder.
-#
-# Its standard input is a pipe from this process, so it reads the end of that when we are killed.
+# -- Long-running sessions
 
 
 class SshSession:
-    """Implements `RemoteSession` for the command line of ssh."""
+    """Implements `RemoteSession` with an ssh process, for example to hold a lock on a machine.
+
+    The script's standard input is a pipe from this process, so the script reads end-of-file if this
+    process is killed.
+    """
 
     def __init__(self, machine: str, command: Sequence[str]) -> None:
         self._machine = machine
@@ -219,7 +222,8 @@ class SshClient:
         """
         self._known_hosts = str(known_hosts)
         self._logins: dict[str, _LoginSettings] = {}
-        # For the control sockets. Their paths may have 104 bytes on macOS, whose TMPDIR has 49.
+        # For the control sockets. On macOS their paths are limited to 104 bytes, and TMPDIR alone
+        # takes 49.
         self._sockets = TemporaryDirectory(prefix="nodeagent-", dir="/tmp")
 
     def run(
@@ -228,9 +232,9 @@ class SshClient:
         """Run a shell script there and return what it printed; `stdin` is its standard input.
 
         The arguments are its `$1`, `$2` and so on, whatever characters they contain. A user other
-        than root needs sudo without a password. Raises LoginError when ssh gets no session, and
-        HostError when the host key differs from the known one, or when the script fails; in that
-        case with the last line of its output.
+        than root needs sudo without a password. Raises LoginError when ssh cannot open a session,
+        and HostError when the host key differs from the known one, or when the script fails; in
+        that case with the last line of its output.
         """
         result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
         if result.exit_code != 0:
@@ -240,7 +244,7 @@ class SshClient:
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
-        """As `run`, but a script that fails is no error: the result has its exit code."""
+        """Like `run`, but a failed script is not an error: the result contains its exit code."""
         command = self._ssh_command(machine, script, arguments)
         try:
             exit_code, output, errors = _run_with_output_limit(command, stdin, timeout_s)
@@ -277,7 +281,7 @@ class SshClient:
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
     def _close_connection(self, command: Sequence[str]) -> None:
-        """End the shared connection of a command: it keeps the settings that sshd had at first."""
+        """Close a command's shared connection, which keeps the sshd settings it was opened with."""
         program, *arguments = command[:-1]
         subprocesses.run_to_end("ssh", [program, "-O", "exit", *arguments], CONNECT_TIMEOUT_S)
 
@@ -292,7 +296,7 @@ class SshClient:
         """Run a script whose output goes straight to the user, or to a file; return its exit code.
 
         There is no limit on its time or its output, as when the user runs ssh. Raises LoginError
-        if there is no session or it breaks off; ssh has then printed the reason.
+        if the session cannot be opened or is interrupted; ssh has then printed the reason.
         """
         command = self._ssh_command(machine, script, arguments)
         try:
@@ -344,10 +348,11 @@ class SshClient:
         return self._known_hosts_of(machine).known_key()
 
     def replace_host_key(self, machine: str) -> list[str]:
-        """Trust the key that the machine has now, not the known one; return the changed files.
+        """Replace the known host key with the machine's current key; return the changed files.
 
-        The user's own files get it only if they have the old one: Docker's client reads those.
-        Raises HostError if it does not answer, or if the user lets ssh accept no new keys.
+        The user's own files, which Docker's client reads, are updated only if they contain the old
+        key. Raises HostError if it does not answer, or if the user's SSH configuration forbids new
+        keys.
         """
         login = self._login_settings(machine)
         known_hosts = KnownHosts(login.name, (self._known_hosts, *login.user_files))
@@ -361,7 +366,7 @@ class SshClient:
         self._known_hosts_of(machine).remove_from(self._known_hosts)
 
     def _fetch_host_key(self, machine: str) -> str:
-        """Return the machine's present key, as a line of known_hosts; raises HostError.
+        """Return the machine's current key, as a line of known_hosts; raises HostError.
 
         Unlike ssh-keyscan, ssh passes through the user's jump hosts. It does not log in.
         """
@@ -494,7 +499,7 @@ def _run_with_output_limit(
 
 
 def _receive(descriptor: int, received: dict[int, bytes], selector: selectors.BaseSelector) -> None:
-    """Add what a pipe has to `received`; raises _OutputTooLargeError."""
+    """Append a pipe's available data to `received`; raises _OutputTooLargeError."""
     chunk = os.read(descriptor, CHUNK_BYTES)
     received[descriptor] += chunk
     if not chunk:

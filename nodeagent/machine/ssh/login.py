@@ -44,7 +44,7 @@ class Login(NamedTuple):
         return f"ssh://{self.user}@{host}{port}"
 
     def command_line(self, as_root: str = "") -> str:
-        """Return what a person types to log in there, or to run this command there as root."""
+        """Return the ssh command line for logging in, or for running `as_root` there as root."""
         login = shlex.join(["ssh", *self.port_option, self.destination])
         if not as_root:
             return login
@@ -53,7 +53,7 @@ class Login(NamedTuple):
 
 
 class RemoteResult(NamedTuple):
-    """How a command on another machine has ended. That machine may have printed anything."""
+    """The result of a command on another machine. That machine may have printed anything."""
 
     exit_code: int
     output: str

@@ -1,10 +1,10 @@
-"""What the programs share that the owner's computer runs on its machines, by `python3 -` over SSH.
+"""Shared code of the programs that the user's computer runs with `python3 -` over SSH.
 
-Such a program is a function in a verb's on_node.py, or `identity` here. It changes no file, and
-returns what is then printed as JSON. A machine may have any release or none, so it uses only the
-standard library, `paths` and this file; remote_script.py joins these into one script. That has to
-start under Python 3.6, in order to report it as too old, which is why some annotations are quoted.
-Modules that are slow to load are imported where they are needed.
+Such a program is a function in a command's on_node.py, or `identity` here. It changes no file, and
+returns a value that is printed as JSON. A machine may have any release or none, so it uses only the
+standard library, `paths` and this file; remote_script.py joins these into one script. The script
+has to start under Python 3.6, in order to report it as too old, which is why some annotations are
+quoted. Modules that are slow to load are imported where they are needed.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Makes a script for another machine of a function; remote_programs.py says what it may use."""
+"""Turns a function into a script for another machine; see remote_programs.py for the rules."""
 
 from __future__ import annotations
 

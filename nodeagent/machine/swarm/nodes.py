@@ -1,4 +1,4 @@
-"""The nodes of a native Swarm, as a manager reports them."""
+"""The nodes of a native Swarm, as a manager reports them, and placement constraints."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Plugin(JsonView):
 
 
 class NodeDescription(JsonView):
-    """What a node's Engine says of itself."""
+    """The description that a node's Engine reports."""
 
     hostname = text("Hostname")
     platform = attribute("Platform", Platform)
@@ -79,13 +79,14 @@ class SwarmNode:
 
     @property
     def hostname(self) -> str:
-        """Its whole host name, as a constraint and `docker node` want it."""
+        """Its full host name, as constraints and `docker node` expect it."""
         return self.description.hostname or self.name
 
 
-# -- Evaluates placement constraints as swarmkit's manager/constraint/constraint.go does.
+# -- Placement constraints
 #
-# tests/campaigns/drains/test_placement.py holds this to a real Swarm.
+# They are evaluated as in swarmkit's manager/constraint/constraint.go.
+# tests/campaigns/drains/test_placement.py compares the results with a real Swarm.
 
 NODE_LABELS = "node.labels."
 ENGINE_LABELS = "engine.labels."
@@ -95,8 +96,8 @@ ENGINE_LABELS = "engine.labels."
 class Constraint:
     """A constraint such as `node.role == manager`."""
 
-    text: str  # as the spec has it, which is what `--constraint-rm` wants
-    key: str  # in lower case, but for a label's name
+    text: str  # as written in the spec, which `--constraint-rm` requires
+    key: str  # in lower case, except for a label's name
     wants_equal: bool
     value: str
 

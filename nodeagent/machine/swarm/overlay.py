@@ -23,7 +23,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 
-# -- The kernel's neighbour and FDB tables of an overlay network, and the Swarm's view of it.
+# -- Tables and endpoints
 #
 # For each container on another node, the Engine writes a neighbour entry, which maps its IP address
 # to a MAC address, and an entry in the forwarding database (FDB), which maps that to its node.
@@ -98,7 +98,7 @@ def parse_endpoints(network: JsonObject) -> OverlayEndpoints:
     return OverlayEndpoints(nodes, peers)
 
 
-# -- Reads and writes the neighbour tables and FDBs of overlay networks, with rtnetlink(7).
+# -- The rtnetlink(7) adapter
 #
 # Each overlay network has a network namespace. None is kept open: it would outlive its network, and
 # hold on to the VXLAN id that the next network needs.
@@ -138,7 +138,7 @@ class KernelOverlays:
         self._engine = EngineSocket(paths.ENGINE_SOCKET)
         self._network_ids: dict[str, str] = {}  # full ids, by the namespace's name
         with _host_errors("watch", "the kernel's neighbours"):
-            # It gets the events of every namespace into which this one has moved an interface.
+            # It receives the events of every namespace into which this one has moved an interface.
             self._events = _open_netlink()
             self._events.setsockopt(SOL_NETLINK, NETLINK_LISTEN_ALL_NSID, 1)
             self._events.bind((0, RTMGRP_NEIGH))

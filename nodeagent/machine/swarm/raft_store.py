@@ -27,7 +27,7 @@ _REMOVE = 3  # `StoreActionKind`; the others create and update
 _MANAGER, _ACCEPTED, _ISSUED = 1, 1, 3  # `NodeRole`, `NodeSpec.Membership`, `IssuanceStatus.State`
 _PAUSED = 1  # `NodeSpec.Availability`
 _LAMPORT_CLOCK, _DATA_PATH_PORT = 6, 13  # fields of `Cluster`
-# A rotation of the Swarm's keys takes two ticks, so this is what a year of rotations takes.
+# A rotation of the Swarm's keys takes two ticks, so this covers a year of rotations.
 _LAMPORT_TICKS_SKIPPED = 2 * 2 * 365
 
 
@@ -84,7 +84,7 @@ class SwarmStore:
         ).decode()
 
     def has_own_subnet(self, network_id: str) -> bool:
-        """Whether a network's subnet was specified by its owner, not allocated by the Swarm."""
+        """Whether a network's subnet was specified by the user, not allocated by the Swarm."""
         return bool(protobuf.bytes_field(self._find_object("network", network_id), 3, 5, 3))
 
     @property
@@ -103,8 +103,8 @@ class SwarmStore:
         A leader that has to create its own node object treats the Swarm as new: it uses the default
         data path port, and creates a network `ingress` (manager.go, `becomeLeader`).
 
-        The node is paused. A global service's task that is created while the leader starts can get
-        none of its host-mode ports (allocator/network.go, `allocateTasks`).
+        The node is paused. A global service's task that is created while the leader starts may be
+        allocated none of its host-mode ports (allocator/network.go, `allocateTasks`).
         """
         id_ = node_id.encode()
         version = protobuf.message((1, self.index))
@@ -121,9 +121,9 @@ class SwarmStore:
     def with_lamport_clock_advanced(self) -> SwarmStore:
         """Return a copy whose next gossip and IPsec keys get Lamport times that no key has had.
 
-        An Engine identifies keys only by their Lamport times. One that has outlived its managers
-        may have a key from after the backup, and would mistake a new key with the same time for
-        that one (moby daemon/libnetwork/agent.go, `handleKeyChange`).
+        An Engine identifies keys only by their Lamport times. An Engine that has outlived its
+        managers may have a key from after the backup, and would mistake a new key with the same
+        time for the old key (moby daemon/libnetwork/agent.go, `handleKeyChange`).
         """
         cluster = self._cluster_object()
         clock = protobuf.int_field(cluster, _LAMPORT_CLOCK) + _LAMPORT_TICKS_SKIPPED

@@ -1,13 +1,14 @@
 """Reads a running manager's Raft state below `<data-root>/swarm`, and writes it for a new one.
 
-For `recover`, it also gives a stopped manager a log with another address, or a valid certificate.
+For `recover`, it also rewrites a stopped manager's log with a new address, and renews its
+certificate.
 
 The Swarm's state is its newest snapshot plus the later entries of the write-ahead log (WAL). Each
 entry is one transaction, so wherever reading stops, the result is a state that the Swarm has had.
 
 The formats are etcd's (server/storage/wal, server/etcdserver/api/snap) with swarmkit's encryption
-(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 says why the files are not simply
-copied. All functions raise OSError and ValueError.
+(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 explains why the files are not
+simply copied. All functions raise OSError and ValueError.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ from nodeagent.machine.volumes.directories import exchange
 
 _WAL = Path("raft/wal-v3-encrypted")
 _SNAPSHOTS = Path("raft/snap-v3-encrypted")
-_KEY = Path("certificates/swarm-node.key")  # its PEM headers have the WAL's keys
+_KEY = Path("certificates/swarm-node.key")  # its PEM headers contain the WAL's keys
 _CERTIFICATE = Path("certificates/swarm-node.crt")
 _AUTHORITY = Path("certificates/swarm-root-ca.crt")
-_MANAGERS = Path("state.json")  # those that the Engine knows
+_MANAGERS = Path("state.json")  # the managers that the Engine knows
 
 _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's records
 _PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
@@ -166,7 +167,7 @@ def write(directory: Path, store: SwarmStore, endpoint: str) -> None:
 
 
 def describe(directory: Path) -> SwarmFiles:
-    """Return what the files of a manager or a worker say without any key."""
+    """Describe the files of a manager or a worker, as far as they can be read without a key."""
     certificate = _read_certificate(directory)
     names = {name.oid: str(name.value) for name in certificate.subject}
     log_end = None
@@ -200,9 +201,9 @@ def rewrite(directory: Path, endpoint: str) -> None:
 
 
 def renew_certificate(directory: Path) -> None:
-    """Sign a stopped manager's key again, for a time in which the Engine renews it as usual.
+    """Issue a new certificate for a stopped manager's key; the Engine later renews it as usual.
 
-    It stays valid from the same time on, in case the clock is ahead and is corrected later.
+    The start of its validity is unchanged, in case the clock is ahead and is corrected later.
     """
     old = _read_certificate(directory)
     node_id = describe(directory).node_id

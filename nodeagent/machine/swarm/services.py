@@ -60,7 +60,7 @@ class NetworkReference(JsonView):
 
 
 class FileReference(JsonView):
-    """A secret or a config, and the file in which a container gets it."""
+    """A secret or a config, and the file in which a container receives it."""
 
     _secret_name = text("SecretName")
     _config_name = text("ConfigName")
@@ -79,7 +79,7 @@ class FileReference(JsonView):
 
     @property
     def path(self) -> str:
-        """Where the container has it."""
+        """The file's path in the container."""
         return posixpath.join(SECRETS_DIRECTORY if self._secret_name else "/", self.target)
 
 
@@ -115,7 +115,7 @@ class _GenericResource(JsonView):
 
 
 class Resources(JsonView):
-    """What a node has, or what a task reserves or is limited to."""
+    """A node's resources, or a task's reservations or limits."""
 
     memory_bytes = number("MemoryBytes")
     nano_cpus = number("NanoCPUs")
@@ -164,7 +164,7 @@ class TaskTemplate(JsonView):
 
     @property
     def mounted_paths(self) -> list[str]:
-        """Where a container has its mounts, secrets and configs."""
+        """The paths of a container's mounts, secrets and configs."""
         files = [file.path for file in (*self.secrets, *self.configs)]
         return [*files, *(mount.target for mount in self.mounts)]
 
@@ -174,7 +174,7 @@ class TaskTemplate(JsonView):
         return {**self.data, **self.container, "ContainerSpec": None}
 
     def is_same_as(self, other: TaskTemplate, *, but_for: str = "") -> bool:
-        """Whether they are equal, apart from one key. Only a service's has the key `Runtime`."""
+        """Whether they are equal, apart from one key. Only a service's template has `Runtime`."""
         keys = {*self.data, *other.data} - {"Runtime", but_for}
         return all((self.data.get(key) or None) == (other.data.get(key) or None) for key in keys)
 
@@ -200,7 +200,7 @@ class SwarmService(JsonView):
     virtual_ips = views("Endpoint.VirtualIPs", VirtualIp)
     _networks_of_old_clients = views("Spec.Networks", NetworkReference)  # before API 1.25
 
-    is_replicated = is_present("Spec.Mode.Replicated")  # and no job
+    is_replicated = is_present("Spec.Mode.Replicated")  # and not a job
     _is_global_service = is_present("Spec.Mode.Global")
     _is_global_job = is_present("Spec.Mode.GlobalJob")
     _is_replicated_job = is_present("Spec.Mode.ReplicatedJob")
@@ -249,14 +249,14 @@ class SwarmService(JsonView):
 
     @property
     def replicas(self) -> int:
-        """How many tasks it wants, or for a job how many completions; 0 if it is global."""
+        """The desired number of tasks, or of completions for a job; 0 if it is global."""
         if not self._is_replicated_job:
             return self._replicas
         return self._max_concurrent if self._completions < 0 else self._completions
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it wants tasks and runs none; False if it was listed without their counts."""
+        """Whether it should have tasks but none is running; False if listed without task counts."""
         return not self.is_job and self.running_tasks == 0 < self.desired_tasks
 
     @property
@@ -344,27 +344,27 @@ class SwarmTask(JsonView):
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the Swarm has not given it up."""
+        """Whether the Swarm still wants it to run."""
         return self.desired_state in ("ready", "running") or self.is_wanted_by_job
 
     @property
     def is_wanted_by_job(self) -> bool:
-        """A job's task is desired to be `complete` from its creation on, also while it runs."""
+        """The desired state of a job's task is `complete` from the start, even while it runs."""
         return self.desired_state == "complete"
 
     @property
     def is_running(self) -> bool:
-        """Whether it runs and is desired to; if it has a health check, that has passed."""
+        """Whether it is running and should be. Its health check, if any, has passed."""
         return self.is_wanted and self.state == "running"
 
     @property
     def is_active(self) -> bool:
-        """Whether it runs, or is on its way there."""
+        """Whether it is running, or is being scheduled or started."""
         return self.is_wanted and self.state in ("new", "pending", *ON_NODE_STATES)
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has ended by itself, and was not shut down."""
+        """Whether it completed, failed or was rejected, as opposed to being shut down."""
         return self.state in ("complete", "failed", "rejected")
 
     @property
@@ -374,5 +374,5 @@ class SwarmTask(JsonView):
 
     @property
     def lifetime_s(self) -> float:
-        """From its creation to its last change, so with the delay before a restart."""
+        """The time from its creation to its last change, including the restart delay."""
         return self.updated_at - self.created_at
