@@ -129,7 +129,7 @@ def _push_pull(address: str, members: bytes) -> bytes:
             while chunk := connection.recv(1 << 16):
                 response += chunk
                 if len(response) > MAX_GOSSIP_BYTES:
-                    raise OSError("its answer has no end")
+                    raise OSError("its response is too large")
         if not response:
             raise OSError("it closed the connection")
     except OSError as error:

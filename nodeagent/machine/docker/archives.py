@@ -107,7 +107,7 @@ def _open_member(file: tarfile.TarFile, name: str) -> IO[bytes]:
     """Open a regular file in an archive; raises KeyError or ValueError if there is none."""
     content = file.extractfile(name)
     if content is None:
-        raise ValueError(f"{name} in it is no file")
+        raise ValueError(f"its member {name} is not a regular file")
     return content
 
 

@@ -234,7 +234,7 @@ class DockerDaemon:
             return (networks[0]["Options"] or {}) if networks else {}
 
     def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
-        with self._call("create the network ingress anew on") as client:
+        with self._call("recreate the ingress network on") as client:
             with _ignore_not_found():
                 client.remove_network("ingress")
             # The Engine refuses this until the old network is gone.

@@ -96,9 +96,9 @@ class Repository:
                     manifest = self._get(f"manifests/{entry['digest']}", accept).json()
                     break
             else:
-                raise ValueError(f"it is not there for {architecture}")
+                raise ValueError(f"it is not available for {architecture}")
         if "layers" not in manifest:
-            raise ValueError("its registry has it in a format of before 2016")
+            raise ValueError("its manifest uses an unsupported format from before 2016")
         return dict(manifest)
 
     @contextlib.contextmanager
@@ -230,5 +230,5 @@ def sha256_hex(digest: str) -> str:
     """Return the digits of `sha256:…`; raises ValueError for another algorithm."""
     kind, _, value = digest.partition(":")
     if kind != "sha256":
-        raise ValueError(f"it has a digest of another kind: {digest}")
+        raise ValueError(f"its digest uses an unsupported algorithm: {digest}")
     return value

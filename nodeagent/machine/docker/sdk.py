@@ -80,7 +80,7 @@ class EngineClient(docker.APIClient, PoolSession):
         """
         version = self.get(f"{BASE_URL}/_ping").headers.get("Api-Version")
         if not version:
-            raise ValueError("what answers is no Docker Engine")
+            raise ValueError("the program on its socket is not a Docker Engine")
         return version
 
     def post_json(

@@ -161,7 +161,7 @@ class LocalPki(SeedKeys):
         ca_key = self._authority_key(seed)
         ca_end = ca.not_valid_after_utc
         if _utc_time(now) >= ca_end:
-            raise HostError("issue", "a certificate", "the CA's own has expired, by this clock")
+            raise HostError("issue", "a certificate", "the CA has expired, by this node's clock")
         end = _utc_time(now) + datetime.timedelta(seconds=lifetime_s)
         subject = _subject_for_dns_name(names[0])
         constraints = x509.BasicConstraints(ca=False, path_length=None)

@@ -57,7 +57,7 @@ MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1"
 BUILD_TOOLS = ("pip", "shiv")
 SOURCE_DATE_EPOCH = "1700000000"  # a date that every zip can hold, and the same in every build
 TIMEOUT_S = 900
-WITHOUT_A_BUILD = "or name the file of a release with --program FILE"
+WITHOUT_A_BUILD = "or pass a release file with --program FILE"
 
 
 # -- The package
@@ -162,7 +162,7 @@ def _check_processor(processor: str) -> None:
         supported = " and ".join(release_file.PROCESSORS)
         raise UsageError(
             f"nodeagent builds its program for {supported}, not for {processor}: "
-            "name a file for that processor with --program FILE, or use user-data with "
+            "pass a file for that architecture with --program FILE, or use user-data with "
             "agent.package"
         )
 

@@ -84,7 +84,7 @@ class KnownHosts:
         """Return the error for a host key that ssh rejected with this message."""
         if "has changed" not in message:  # it is unknown, or revoked
             reason = message.splitlines()[-2:][0]  # the last line only says that it failed
-            hint = f"{self.files[0]} can have a machine's key before the first login"
+            hint = f"you can add a machine's key to {self.files[0]} before the first login"
             return HostError("log in to", machine, reason, hint)
         commands = []
         for file in self.files:

@@ -66,7 +66,7 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
     for entry in _read_wal_entries(directory, store.index):
         position = protobuf.int_field(entry, 3) - store.index - 1
         if position > len(entries):
-            raise ValueError("entries are missing in it")
+            raise ValueError("entries are missing from it")
         # A repeated index is from a new leader, and overwrites all entries from there on.
         del entries[max(position, 0) :]
         if position >= 0:
