@@ -1,4 +1,4 @@
-"""The adapter for Consul's API, on answers of newer versions than the contract tests have."""
+"""The adapter for Consul's API, with responses of newer versions than the contract tests use."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNKNOWN_CHECK = f'Unknown check ID "service:{SERVICE}"'
 
 
 class Server:
-    """Something on Consul's port: an answer for each path, and what it was asked."""
+    """A server on Consul's port, with a response for each path and a record of the requests."""
 
     def __init__(self, answers: dict[str, tuple[int, Any]], root: str = "Consul Agent") -> None:
         self.answers, self.asked = {"/": (200, root), **answers}, list[tuple[str, str]]()
@@ -49,7 +49,7 @@ class Server:
             do_GET = do_PUT = do_DELETE = answer
 
             def log_message(self, format: str, *args: Any) -> None:
-                """Say nothing."""
+                """Log nothing."""
 
         self.http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self.http.serve_forever, args=(0.02,), daemon=True).start()
@@ -141,7 +141,7 @@ def test_an_object_that_is_gone_already_can_be_deleted(
 
 
 def test_no_token_is_shown_to_what_is_not_consul(servers: list[Server], tmp_path: Path) -> None:
-    """A service of the Swarm, for one, that publishes port 8500."""
+    """For example, a Swarm service that publishes port 8500."""
     server = Server({"/v1/agent/self": (200, {})}, root="<h1>It works!</h1>")
     consul = client(server, servers, tmp_path)
     for ask in (consul.self, consul.services, lambda: consul.get("nodeagent/")):

@@ -65,18 +65,20 @@ IN_RAFT = (
 @pytest.mark.parametrize(
     ("lines", "is_damaged"),
     [
-        # What 1.8.7 says of a raft.db that begins with zeros, that is cut off, or has other pages.
+        # The errors of 1.8.7 for a raft.db that begins with zeros, that is cut off, or has other
+        # pages.
         pytest.param((START, f'{RAFT}invalid database"'), True, id="begins-with-zeros"),
         pytest.param((START, "unexpected fault address 0x7f41516f500a", "fatal error: fault",
                       *IN_BOLT), True, id="cut-off"),
         pytest.param((START, "panic: page 72340172838076673 already freed", "", *IN_BOLT), True,
                      id="other-pages"),
-        # What 1.8.7 and 1.22.0 say of a truncated snapshot, an empty meta.json and a damaged WAL.
+        # The errors of 1.8.7 and 1.22.0 for a truncated snapshot, an empty meta.json and a damaged
+        # WAL.
         pytest.param((START, NO_SNAPSHOT), True, id="truncated-snapshot"),
         pytest.param((START, "panic: log not found", *IN_RAFT), True, id="empty-meta-json"),
         pytest.param((START, f'{RAFT}failed to get last log at index 4: log not found"'), True,
                      id="overwritten-wal"),
-        # Whose database may be whole.
+        # Failures in which the database may be intact.
         pytest.param((START, f'{RAFT}open raft.db: permission denied"'), False, id="not-allowed"),
         pytest.param((START, f'{RAFT}write raft.db: no space left on device"'), False, id="full"),
         pytest.param((START, f'{RAFT}timeout"'), False, id="another-has-it"),
@@ -106,5 +108,5 @@ IN_RAFT = (
 def test_a_damaged_database_is_distinguished_from_an_inaccessible_one(
     lines: tuple[str, ...], is_damaged: bool
 ) -> None:
-    """`recover` moves it away, which a cluster's only server must not do with an intact one."""
+    """`recover` moves a damaged database away, which must never happen to an intact one."""
     assert bool(responses.database_damage(lines)) == is_damaged

@@ -1,4 +1,4 @@
-"""Registries that want a token, and files that hold something else than Consul.
+"""Registries that require a token, and archives that do not contain Consul.
 
 Docker Hub is played by a stand-in: its answers have the form of
 https://distribution.github.io/distribution/spec/auth/token/.

@@ -27,7 +27,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
 
 @contextmanager
 def engine_that_says(socket: Path, *messages: object) -> Iterator[DockerDaemon]:
-    """An Engine that takes every load and pull with 200, and then says this."""
+    """An Engine that responds to every load and pull with 200, followed by these messages."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -112,7 +112,7 @@ def test_an_image_that_is_loaded_is_named(tmp_path: Path) -> None:
 
 @dataclass
 class Engine:
-    """What a server responds to every request but the ping, and the requests that it has got."""
+    """A server's response to every request except the ping, and the requests it has received."""
 
     adapter: DockerDaemon
     api_version: str = "1.41"
@@ -175,7 +175,7 @@ def test_a_transfer_that_stalls_times_out(
 
 
 def test_an_error_is_the_engines_own_message(engine: Engine) -> None:
-    """The SDK would take this status for success."""
+    """The SDK would treat this status as success."""
     engine.status, engine.body = 503, b'{"message": "no leader"}'
     with pytest.raises(HostError, match=r"the Engine: no leader$"):
         engine.adapter.swarm_leave()

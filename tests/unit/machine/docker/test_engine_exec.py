@@ -1,4 +1,4 @@
-"""A command in a container, on a socket that answers as the Engine does: the answer is closed."""
+"""`execute` closes the response, against a socket that responds as the Engine does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Engine's images, by answers as Engines 26.1.5 and 29.7.2 (containerd's store) gave them."""
+"""The Engine's images, with recorded responses of Engines 26.1.5 and 29.7.2 (containerd)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What apt-get prints of upgrades; the lines are those of Debian 12 and 13, and Ubuntu 22.04."""
+"""Parsing apt-get's upgrades; the lines are from Debian 12 and 13, and Ubuntu 22.04."""
 
 from __future__ import annotations
 

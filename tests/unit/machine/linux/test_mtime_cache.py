@@ -22,7 +22,7 @@ class Counter:
         self.age(10)
 
     def age(self, seconds: float) -> None:
-        """Have the directory changed last so many seconds ago."""
+        """Set the directory's modification time to this many seconds ago."""
         then = time.time() - seconds
         os.utime(self.directory, (then, then))
 

@@ -1,4 +1,4 @@
-"""What the error for a response says, and how long it asks to wait."""
+"""The message and the retry delay of the error for an HTTP response."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ Change = Callable[[dns.message.Message], None]
 
 
 def resolve_servers(monkeypatch: pytest.MonkeyPatch, change: Change | None) -> tuple[str, ...]:
-    """What is found where Consul answers like this; with None it hangs up."""
+    """Return the servers found if Consul responds like this; with None it hangs up."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def answer() -> None:

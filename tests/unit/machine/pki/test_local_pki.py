@@ -35,7 +35,7 @@ def issue(names: tuple[str, ...] = NAMES, lifetime_s: float = 30 * DAY, now: flo
     return PKI.issue(SEED, AUTHORITY, names, lifetime_s, now).reveal()
 
 
-# -- what derives from a seed
+# -- Keys derived from seeds
 
 
 def hkdf(seed: Secret, info: str, size_bytes: int) -> bytes:
@@ -63,7 +63,7 @@ def test_a_key_for_one_purpose_says_nothing_about_another() -> None:
 
 
 def test_a_cluster_finds_its_keys_again_with_every_later_version() -> None:
-    """Another value here is another key on every node of every cluster there is."""
+    """If this value changed, so would the keys of every existing cluster."""
     kept = cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {})
     keys = cluster_secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
@@ -94,7 +94,9 @@ def test_a_new_seed_is_32_bytes_and_another_each_time() -> None:
     assert {len(base64.b64decode(seed, validate=True)) for seed in seeds} == {32}
 
 
-# -- certificates, as an independent verifier sees them (RFC 5280 and the CA/Browser Forum's rules)
+# -- Certificates
+#
+# An independent verifier checks them (RFC 5280 and the CA/Browser Forum's rules)
 
 
 def certificate(pem: str) -> x509.Certificate:
@@ -177,7 +179,7 @@ def test_another_clusters_ca_is_another_ca_although_it_has_the_same_name() -> No
 
 
 def test_two_cas_of_one_name_are_distinguished_by_their_identifiers() -> None:
-    """OpenSSL, with both to trust, otherwise takes the first and finds the signature wrong."""
+    """Otherwise, if OpenSSL trusts both CAs, it uses the first and rejects the signature."""
     kind = x509.AuthorityKeyIdentifier
     identifier = certificate(issue()).extensions.get_extension_for_class(kind).value.key_identifier
     identifiers = [
@@ -235,7 +237,7 @@ def usage_of(authority: x509.Certificate) -> x509.KeyUsage:
 
 
 def leaf_by(issuer: x509.Certificate, issuer_key: ec.EllipticCurvePrivateKey) -> str:
-    """A server's certificate by that issuer, as right as it can be."""
+    """Return a server certificate from that issuer, which is valid in all other respects."""
     public = issuer_key.public_key()
     real = certificate(issue())
     builder = base(real.subject, issuer, ec.generate_private_key(ec.SECP256R1()))
@@ -367,7 +369,7 @@ def issue_once() -> str:
     return issue()
 
 
-# -- what is sealed for the servers
+# -- Encryption for the servers
 
 
 @pytest.mark.parametrize("text", ["", "token", "Zürich → 東京 \0", "x" * 10_000])
@@ -405,7 +407,7 @@ def test_bytes_of_any_kind_are_refused_as_a_sealed_text() -> None:
         assert PKI.unseal(SEED, base64.b64encode(raw).decode()) is None
 
 
-# -- the CAs of Engines' ports, and what is signed on request
+# -- Signing requests of Engines
 
 ADDRESSES = ("10.10.0.11", "127.0.0.1")
 KEPT = cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {})

@@ -1,4 +1,4 @@
-"""The scripts that the owner's computer runs on its machines."""
+"""The scripts that the user's computer runs on its machines."""
 
 import ast
 from pathlib import Path

@@ -20,7 +20,7 @@ LAMPORT_CLOCK = 6
 
 
 class Manager:
-    """The files of a restored one, and entries behind them."""
+    """The files of a restored manager, followed by more log entries."""
 
     def __init__(self, directory: Path) -> None:
         store = sample_backup().store
@@ -53,7 +53,7 @@ class Manager:
 
 def test_a_raft_log_is_read_as_it_was_written(tmp_path: Path) -> None:
     Manager(tmp_path)
-    manager = Manager(tmp_path)  # over what a killed one has left
+    manager = Manager(tmp_path)  # overwrites the files of a killed restore
     written, saved = manager.read().objects, manager.store.objects
     cluster = (CLUSTER, manager.store.swarm_id.encode())
     [(kind, _)] = written.keys() - saved.keys()

@@ -1,4 +1,4 @@
-"""What systemd says of mount points, as versions 252 and 257 print it, and what is made of that."""
+"""Parsing mount units, as systemd 252 and 257 print them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NONE = "What=\nLoadState=not-found\nActiveState=inactive\nFragmentPath=\nSourceP
 
 @pytest.fixture
 def shown(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """What `systemctl show` prints, by mount point; of any other there is no unit."""
+    """What `systemctl show` prints, by mount point; other paths have no unit."""
     paragraphs: dict[str, str] = {}
 
     def run(*command: str) -> str:

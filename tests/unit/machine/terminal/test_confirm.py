@@ -1,4 +1,4 @@
-"""The question before what cannot be undone."""
+"""The confirmation prompt before an irreversible change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs get more time while apt takes a new machine's processor."""
+"""Programs get more time while apt uses a new machine's CPU."""
 
 from __future__ import annotations
 
