@@ -116,7 +116,7 @@ def lose_disk(server: Machine, machine: Machine) -> None:
     machine.kill()
     disk_of(machine).unlink()
     machine.boot()
-    assert "take it out of /etc/fstab" in wait_identity(machine, "blocked")["fix"]
+    assert "remove it from /etc/fstab" in wait_identity(machine, "blocked")["fix"]
     machine.sh(f": >/etc/fstab; {printed('docker-engine.md', 'daemon-reload')}")
     give_up = printed("docker-engine.md", "rm /etc")
 

@@ -26,7 +26,7 @@ from nodeagent.spec.spec import Spec, parse
 from tests.unit.fakes import FakeFiles
 from tools import shell_files
 
-UNITS = Path(__file__).parents[4] / "systemd"
+UNITS = Path(__file__).parents[3] / "systemd"
 SPEC = "cluster: demo\nrole: server\nservers: 1\naddress: eth1\nsecurity: off\n"
 OTHER_SPEC = SPEC.replace("demo", "other")
 WRONG_SPEC = SPEC.replace("server\n", "boss\n")
@@ -482,7 +482,7 @@ def test_secrets_that_are_not_there_are_missed(installation: Installation) -> No
 def test_nothing_says_whose_secrets_they_are(installation: Installation) -> None:
     with pytest.raises(UsageError, match="--secrets needs --spec as well: there is no /etc/node"):
         installation.install(None, SERVER)
-    with pytest.raises(UsageError, match="`security: off`, so --secrets has no use"):
+    with pytest.raises(UsageError, match="`security: off`, so --secrets has no effect"):
         installation.install(SPEC, SERVER)
     assert installation.installed is None
 
@@ -625,7 +625,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
     launcher = tmp_path / "launcher"
     launcher.write_text(program.launcher)
     launcher.chmod(0o755)
-    environment = {"PYTHONPATH": str(Path(__file__).parents[4])}
+    environment = {"PYTHONPATH": str(Path(__file__).parents[3])}
     done = subprocess.run([launcher], env=environment, timeout=30)
     assert done.returncode == 42
 
