@@ -218,7 +218,7 @@ class Maintenance:
                 if self.command != "push" or self._is_leaderless is False:
                     raise
                 self.consul.patience_s, self._is_leaderless = 0, True
-                self._show(outage, "go on without the maintenance lock: Consul has no leader")
+                self._show(outage, "continue without the maintenance lock: Consul has no leader")
                 return ()
             self.consul.patience_s, self._is_leaderless = RemoteConsul.patience_s, False
             lock = MaintenanceLock.among(keys, entries)

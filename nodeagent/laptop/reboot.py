@@ -93,7 +93,7 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
         if isinstance(state, HostError):
             raise RefusedError(f"{machine.name}: {state}; correct that, or name the other nodes")
         if not state.is_node:
-            raise RefusedError(f"{machine.name} is no node: name the other machines")
+            raise RefusedError(f"{machine.name} is not a node: name the other machines")
         node_state.refuse_paused(cluster, machine, state)
         if state.has_autolock:
             log_in = cluster.directory.command("ssh", machine.name)
@@ -119,7 +119,7 @@ def _begin_or_continue(maintenance: Maintenance, machines: Sequence[Target]) -> 
     command = cluster.directory.command
     raise RefusedError(
         f"an earlier reboot of other nodes has not finished. To continue it, run: "
-        f"{command('reboot', *left)}\nTo give it up, run: {command('consul', 'kv', 'delete', key)}"
+        f"{command('reboot', *left)}\nTo abandon it, run: {command('consul', 'kv', 'delete', key)}"
     )
 
 

@@ -135,7 +135,7 @@ def _check_answers(
     if isinstance(answer, HostError):
         if not is_destroyed:
             cause = one_line(str(answer))
-            raise RefusedError(f"{cause}; if {machine.name} is gone for good, add --destroyed")
+            raise RefusedError(f"{cause}; if {machine.name} no longer exists, add --destroyed")
     elif is_destroyed and answer.spec:
         raise RefusedError(f"{machine.name} answers, and is a node: leave out --destroyed")
     else:

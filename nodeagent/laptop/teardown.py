@@ -50,4 +50,4 @@ def run_script(cluster: RemoteCluster, machine: Target, script: str, *arguments:
     if result.exit_code == Exit.BLOCKED:
         raise RefusedError(f"on {machine.name} ({machine.login.command_line()}): {cause}")
     if result.exit_code != 0:
-        raise HostError("go on with", machine.name, cause, "run this again")
+        raise HostError("continue on", machine.name, cause, "run this again")

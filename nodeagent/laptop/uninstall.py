@@ -71,7 +71,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         else:
             _reset_all(cluster, list(nodes))
     key = ", with the cluster's key" if renewal.are_secrets_saved(directory, pusher.pki) else ""
-    cluster.say(Done(f"nodeagent is off all these machines. {directory.path} stays{key}."))
+    cluster.say(Done(f"nodeagent is removed from all these machines. {directory.path} stays{key}."))
     return Exit.OK
 
 

@@ -138,8 +138,8 @@ class Adopter:
         for member in survey.new_members:
             if member.facts.processor != processor:
                 raise RefusedError(
-                    f"{member.name} has another kind of processor ({member.facts.processor}) than "
-                    f"{survey.servers[0].name}, and all machines get the same program: take it "
+                    f"{member.name} has a different architecture ({member.facts.processor}) from "
+                    f"{survey.servers[0].name}, and all machines get the same binary: take it "
                     "out of the Swarm, or adopt each machine by hand"
                 )
         all_targets = tuple(member.target for member in survey.members)
@@ -236,7 +236,7 @@ class Adopter:
         others = set(installed_names) - {member.name for member in self._adopted_members(survey)}
         if others:
             raise RefusedError(
-                f"{', '.join(sorted(others))} joined later: there, nodeagent leave comes first"
+                f"{', '.join(sorted(others))} joined later: first run nodeagent leave there"
             )
         adopted = [member.target for member in self._adopted_members(survey)]
         ssh = self.ssh
@@ -263,7 +263,7 @@ class Adopter:
         try:
             self.ssh.shell.run(member.target.ssh, script, timeout_s=NODE_TIMEOUT_S)
         except HostError as error:
-            raise HostError("go on with", member.name, error.cause) from error
+            raise HostError("continue on", member.name, error.cause) from error
 
 
 def _find_manager(

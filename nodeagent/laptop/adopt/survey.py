@@ -158,11 +158,11 @@ class AdoptionSurvey:
     def describe_removal(self) -> str:
         """Return the final message of `adopt --back`."""
         if not self.missing_names:
-            return "nodeagent is removed, and the Swarm runs on."
+            return "nodeagent is removed, and the Swarm keeps running."
         return (
             f"Down or not reached, and left as they were: {', '.join(self.missing_names)}. If they "
-            "were adopted, run `sudo nodeagent reset` there. From all others nodeagent is removed, "
-            "and the Swarm runs on."
+            "were adopted, run `sudo nodeagent reset` there. nodeagent is removed from all other "
+            "nodes, and the Swarm keeps running."
         )
 
     def _warnings(self, cluster: Cluster | None) -> Iterator[str]:
@@ -184,7 +184,7 @@ class AdoptionSurvey:
                 yield f"The old entry of {node.name}, which is down, will be removed."
             elif node.role == "manager" and not node.is_reachable:
                 yield one_line(
-                    f"{node.name} still counts in the quorum. If it is gone for good: "
+                    f"{node.name} still counts in the quorum. If it is permanently lost: "
                     f"docker node demote {node.id}"
                 )
         for member in self.members:

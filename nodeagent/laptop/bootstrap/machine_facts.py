@@ -225,9 +225,9 @@ def check_owners_address(target: Target, facts: MachineFacts, address: str, file
     """Raise RefusedError unless the user's `address` selects this machine's cluster address."""
     if resolve_address(address, facts) != target.address:
         raise RefusedError(
-            f"`address: {address}` does not single out {target.address} on {target.name}, which "
-            f"has {_format_addresses(facts)}: give it one such address, or take `address` out "
-            f"of {file}"
+            f"`address: {address}` does not uniquely select {target.address} on {target.name}, "
+            f"which has {_format_addresses(facts)}: give it one such address, or take `address` "
+            f"out of {file}"
         )
 
 

@@ -120,7 +120,7 @@ class NodeFiles:
                 files[target.name] = with_setting(files[target.name], "address", target.address)
                 self.say(
                     f"{target.name}: gets `address: {target.address}`, which the cluster's "
-                    f"`address: {cluster.address}` does not single out there"
+                    f"`address: {cluster.address}` does not select uniquely there"
                 )
             image = images.get(target.name, {})
             self._warn_of_differences(target, facts[target.name], image, files[target.name])

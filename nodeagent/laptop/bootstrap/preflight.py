@@ -188,8 +188,8 @@ def check_processors(targets: Sequence[Target], facts: FactsByName, server: Targ
     others = [target.name for target in targets if facts[target.name].processor != processor]
     if others:
         raise RefusedError(
-            f"{first.name} has another kind of processor ({processor}) than {', '.join(others)}, "
-            "and bootstrap gives all machines the same program: take those out of the list, and "
+            f"{first.name} has a different architecture ({processor}) from {', '.join(others)}, "
+            "and bootstrap gives all machines the same binary: take those out of the list, and "
             "install them by hand"
         )
 
@@ -198,8 +198,8 @@ def check_processor(name: str, processor: str, program: Path) -> None:
     """Refuse a machine if the release file is for another architecture."""
     if release_processor(program) not in ("", processor):
         raise RefusedError(
-            f"{name} has another kind of processor ({processor}) than {program.name} "
-            "is for: name its file with --program"
+            f"{name} has a different architecture ({processor}) from {program.name}: "
+            "specify the matching file with --program"
         )
 
 

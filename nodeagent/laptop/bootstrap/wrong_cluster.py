@@ -43,8 +43,9 @@ def _check_servers_are_new(
     for server in servers:
         if source.sha256 not in facts[server.name].spec:
             raise RefusedError(
-                f"{server.name} is a server of a cluster already, and a backup is restored "
-                "onto new ones: go on from it with `nodeagent recover`, or `nodeagent reset` it"
+                f"{server.name} is already a server of a cluster, and a backup can only be "
+                "restored onto new machines: recover that cluster with `nodeagent recover`, or "
+                "`nodeagent reset` the machine"
             )
 
 
@@ -81,16 +82,16 @@ def _check_listed_servers_are_gone(
     for server in servers:
         if server.name in answers and answers[server.name].is_node:
             raise RefusedError(
-                f"cluster {name} runs, with {server.name} at {server.ssh}, and these machines "
-                "would create a second one with its keys. For a new cluster, name a directory "
-                f"that does not exist yet. To add them to {name}, give them other names than "
-                f"those in {directory.machines_file}"
+                f"cluster {name} is running, with {server.name} at {server.ssh}, and these "
+                "machines would create a second one with its keys. For a new cluster, name a "
+                f"directory that does not exist yet. To add them to {name}, give them names that "
+                f"are not in {directory.machines_file}"
             )
     silent = [server.name for server in servers if server.name not in answers]
     if silent and not are_destroyed:
         raise RefusedError(
             f"cluster {name} may still run, and these machines would create a second one with its "
             f"keys: of the servers in {directory.machines_file}, {', '.join(silent)} cannot be "
-            f"reached. To add the machines to {name}, run this again when one answers. If they are "
-            "gone for good, add --destroyed"
+            f"reached. To add the machines to {name}, run this again when one answers. If they no "
+            "longer exist, add --destroyed"
         )

@@ -136,7 +136,7 @@ class Pins:
     ) -> None:
         unmet = " and ".join(each.text for each in holds.unmet_constraints(service, homes[0]))
         reason = f"which the constraint {unmet} excludes" if unmet else "but not its other volumes"
-        hints = ["remove that constraint, for deploy pins the service"] * bool(unmet)
+        hints = ["remove that constraint, because deploy pins the service"] * bool(unmet)
         targets = [node.name for node in nodes if _is_available(node)]
         for user in self.locations.users.get(volume, [])[:1] if targets else ():
             move = self.directory.command("move", user.name, targets[0])

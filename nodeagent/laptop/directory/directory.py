@@ -265,7 +265,7 @@ class ClusterDirectory:
     def other_key_error(self) -> RefusedError:
         return RefusedError(
             f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
-            f"{self.cluster_name()}, whose backups it opens. Move it away, and run this again: "
+            f"{self.cluster_name()}, whose backups it decrypts. Move it away, and run this again: "
             f"{self._command_to_move(self.secrets_file)}"
         )
 

@@ -52,7 +52,7 @@ def check_cluster_yaml(
     if differing:
         raise RefusedError(
             f"{cluster_yaml.path} differs from {server.name} in {', '.join(differing)}, and "
-            f"bootstrap does not change nodes that run: first run "
+            f"bootstrap does not change running nodes: first run "
             f"`{directory.command('push')}`, or take that out of {cluster_yaml.path}"
         )
 

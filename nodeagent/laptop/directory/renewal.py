@@ -164,12 +164,12 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
     """Return a sentence about the key that decrypts a cluster backup that was just downloaded."""
     file = directory.secrets_file
     if directory.has_security_off():
-        return "the cluster has no security, so anybody who has this file can open it"
+        return "the cluster has no security, so anybody who has this file can read it"
     if are_secrets_saved(directory, pki):
-        return f"it is encrypted: keep {file}, which opens it"
+        return f"it is encrypted: keep {file}, which decrypts it"
     return (
-        f"it is encrypted, and {file} does not have the key that opens it. This fetches the key "
-        f"from a server: {directory.command('bootstrap')}"
+        f"it is encrypted, and {file} does not have the key that decrypts it. This fetches the "
+        f"key from a server: {directory.command('bootstrap')}"
     )
 
 

@@ -284,7 +284,7 @@ def read_ini(lines: Sequence[str]) -> list[Row]:
             group, section = heading[1], (heading[2] or "hosts").lower()
             inventory.group(group)
             if section not in ("hosts", "children", "vars"):
-                problem = f"{format_value(line)} is no section of an inventory"
+                problem = f"{format_value(line)} is not a section of an inventory"
                 raise refusal(number, f"{problem}: end it with :children or :vars")
         elif section == "children":
             inventory.group(re.split(r"[\s#;]", line)[0]).parents.add(group)

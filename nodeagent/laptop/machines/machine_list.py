@@ -83,7 +83,7 @@ def from_logins(
     """
     for login in logins:
         if not LOGIN.fullmatch(login):
-            raise UsageError(f"{format_value(login)} is no login: write [USER@]HOST[:PORT]")
+            raise UsageError(f"{format_value(login)} is not a login: write [USER@]HOST[:PORT]")
     known = {target.login: target for target in listed}
     count = 3 if len(logins) >= 3 else 1
     if listed:
@@ -128,7 +128,7 @@ def role_warning(targets: Sequence[Target]) -> str:
         return ""
     return (
         f"{count} servers survive no more failures than {count - 1}, since more than half of them "
-        f"have to run: better make it {count - 1} or {count + 1}"
+        f"must be running: use {count - 1} or {count + 1}"
     )
 
 
@@ -228,7 +228,10 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
                     "the address of one, or take it out of the list"
                 )
                 if not re.search("[.:]", login.host):
-                    problem += ". If that is no SSH alias, head its column `user`, `role` or `note`"
+                    problem += (
+                        ". If that is not an SSH alias, give its column the heading `user`, `role` "
+                        "or `note`"
+                    )
                 raise rows.refusal(line, problem)
         if by_name.setdefault(machine.name.lower(), machine) is not machine:
             problem = f"two machines are called {machine.name}: delete one, or rename it"

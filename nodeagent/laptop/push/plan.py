@@ -442,8 +442,8 @@ def refuse_harmful_changes(
         present_count = max(old_count, plan.old.servers)
         if plan.is_promotion and majority(plan.new.servers) > present_count + 1:
             raise RefusedError(
-                f"{present_count} servers and {name} would be no majority of {plan.new.servers}: "
-                f"make at most {present_count + 1} more machines servers in "
+                f"{present_count} servers and {name} would not be a majority of "
+                f"{plan.new.servers}: make at most {present_count + 1} more machines servers in "
                 f"{directory.machines_file}, push, and then change the others"
             )
 

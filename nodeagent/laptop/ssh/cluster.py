@@ -157,7 +157,7 @@ def query_json(
     try:
         return parse(one_line_each(json_text.parse(result.output)))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        cause = f"`nodeagent {words[0]} --json` gives an unclear answer: {error}"
+        cause = f"`nodeagent {words[0]} --json` printed unexpected output: {error}"
         raise RemoteCommandFailed(machine, cause) from error
 
 
@@ -216,7 +216,7 @@ def may_have_begun(machine: Target, command: str, error: HostError) -> HostError
     if isinstance(error, WrongMachine):  # it was not sent
         return error
     hints = [error.hint] if error.hint else []
-    hints.append("if it has begun there, it may go on; it was sent to no other machine")
+    hints.append("if it had started there, it may still be running; it was not sent elsewhere")
     return HostError(f"run {command} on", machine.name, error.cause, "; ".join(hints))
 
 

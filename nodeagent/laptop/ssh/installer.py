@@ -265,7 +265,7 @@ class SshInstaller:
             result = installation.result()
         if result.exit_code != 0:
             cause = failure_cause(result).removeprefix("could not be installed: ")
-            hint = "mend that, and run this again"
+            hint = "fix that, and run this again"
             raise HostError("install nodeagent on", target.name, cause, hint)
 
     def _report_apt_error(self, target: Target, last_error: str) -> str:
@@ -372,7 +372,9 @@ def parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
     try:
         return parse_files(user_data)
     except (SpecError, LookupError, TypeError, ValueError) as error:
-        raise HostError("read the user-data of", server.name, "it has sent none") from error
+        raise HostError(
+            "read the user-data of", server.name, "its answer is not user-data"
+        ) from error
 
 
 def failure_cause(result: RemoteResult) -> str:

@@ -102,7 +102,7 @@ class Probe:
         if blocked:
             raise RefusedError("\n".join(self._refusal(blocked)))
         if not unknown:
-            return ["The machines reach each other on the ports that were tried."]
+            return ["The machines reach each other on the ports that were tested."]
         names = ", ".join(dict.fromkeys(route.receiver.name for route in unknown))
         ports = _describe(route.port for route in unknown)
         return [f"It is unknown whether the others will reach {names} on {ports}."]

@@ -336,7 +336,7 @@ class CheckedShell:
             other_fixes.append("if it has missed `secrets rotate ca`, give it the new keys")
         if not self._learned:  # no server has the directory's key
             command = self._directory.command_to_forget_keys()
-            other_fixes.append(f"if the cluster was created anew: {command}")
+            other_fixes.append(f"if the cluster was recreated: {command}")
         return self._wrong_cluster_error(login, problem, *other_fixes)
 
     def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:

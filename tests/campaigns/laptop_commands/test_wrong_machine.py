@@ -86,7 +86,9 @@ def test_bootstrap_neither_joins_nor_duplicates_a_cluster_by_mistake(owner: Owne
     owner.must("cp -r demo staging")
     said = owner.refused("nodeagent bootstrap staging twin.txt --open")
     assert "staging is the directory of cluster demo" in said
-    assert "cluster demo runs, with alder" in owner.refused("nodeagent bootstrap demo twin.txt")
+    assert "cluster demo is running, with alder" in owner.refused(
+        "nodeagent bootstrap demo twin.txt"
+    )
 
     twin.sh("hostnamectl set-hostname elm")
     add = owner.refused("nodeagent bootstrap staging more.txt").rpartition("at a time: ")[2]
@@ -176,7 +178,7 @@ def test_uninstall_keeps_the_key_whatever_the_directory_had(owner: Owner) -> Non
 
     owner.must("cp other/demo/secrets.json demo/ && truncate --size 100 other/demo/secrets.json")
     owner.must("rm -rf copy && cp -r demo copy && rm copy/fingerprints")  # as of the last release
-    owner.must(owner.refused("nodeagent uninstall copy --yes").rpartition("created anew: ")[2])
+    owner.must(owner.refused("nodeagent uninstall copy --yes").rpartition("was recreated: ")[2])
     owner.must("nodeagent uninstall copy --plan --force")
     owner.must(owner.refused(UNINSTALL).rpartition("run this again: ")[2])
     on_terminal = "echo {} | script -qec 'nodeagent uninstall demo' /dev/null"

@@ -88,7 +88,7 @@ def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known(
     found.check()
     said = list(found.describe(default_cluster(found, "demo")))
     assert "  alder: dns" in said
-    assert said[-1].endswith("If it is gone for good: docker node demote 2")
+    assert said[-1].endswith("If it is permanently lost: docker node demote 2")
     assert "\x1b" not in "".join(said)
 
 

@@ -233,7 +233,7 @@ def test_a_server_that_sends_no_user_data_is_an_error(text: str) -> None:
         pytest.param(a_machine(interfaces=[]), "has no address 10.0.0.2", id="no-such-address"),
         pytest.param(a_machine(python=[3, 9]), "has Python 3.9", id="too-old"),
         pytest.param(a_machine(python=[3, 16]), "has Python 3.16", id="too-new"),
-        pytest.param(a_machine(processor="aarch64"), "another kind of processor", id="arm"),
+        pytest.param(a_machine(processor="aarch64"), "a different architecture", id="arm"),
         pytest.param(
             Remote({}, refuses=10**6, login_error="Permission denied (publickey)"),
             "Permission denied",
@@ -297,7 +297,7 @@ def test_a_program_for_another_processor_is_refused_whatever_its_name(tmp_path: 
     with zipfile.ZipFile(tmp_path / "nodeagent", "w") as archive:
         archive.writestr("__main__.py", "def main(machine): ...\n\nmain('aarch64')\n")
     preflight.check_processor("server1", "aarch64", tmp_path / "nodeagent")
-    with pytest.raises(RefusedError, match="another kind of processor"):
+    with pytest.raises(RefusedError, match="a different architecture"):
         preflight.check_processor("server1", "x86_64", tmp_path / "nodeagent")
 
 

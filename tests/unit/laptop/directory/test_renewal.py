@@ -40,7 +40,7 @@ def test_a_file_that_cannot_be_read_is_replaced_and_kept(text: str | None) -> No
     notices = save(directory)
     assert (directory.files.read(FILE), directory.files.read(KEPT)) == (KEYS, text)
     assert [str(KEPT) in notice for notice in notices] == ([] if text is None else [True])
-    assert "which opens it" in renewal.describe_for_backup(directory, PKI)
+    assert "which decrypts it" in renewal.describe_for_backup(directory, PKI)
 
 
 def test_the_key_of_another_cluster_is_refused_until_it_is_moved_away() -> None:

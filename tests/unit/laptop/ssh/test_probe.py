@@ -36,7 +36,7 @@ def port() -> int:
 
 
 def test_packets_that_pass(port: int) -> None:
-    assert probe(port) == ["The machines reach each other on the ports that were tried."]
+    assert probe(port) == ["The machines reach each other on the ports that were tested."]
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
