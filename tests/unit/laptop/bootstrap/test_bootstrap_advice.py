@@ -396,7 +396,7 @@ def test_every_refusal_has_a_case() -> None:
     others = ("directory/records.py", "machines/machine_list.py")
     for file in (*laptop.glob("bootstrap/*.py"), *(laptop / name for name in others)):
         # The refusals of a list's format have their cases with those formats.
-        text = file.read_text("utf-8").partition("# -- Recognises the format")[0]
+        text = file.read_text("utf-8").partition("# -- Format detection")[0]
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):
                 raised.add((file.name, node.lineno))
