@@ -270,7 +270,7 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     "a-nodes-host-name": (each(running, one_more(hostname="worker1")), "hostnamectl", rename),
     "another-program": (
         each(worker(**ARM), lambda lab: lab.shell.remotes[SERVER].about.update(ARM)),
-        "name its file with --program",
+        "specify the matching file with --program",
         then(option("program", "nodeagent-aarch64.pyz")),
     ),
     "two-processors": (worker(**ARM), "take those out of the list", take_out(r"than (\w+),")),
@@ -317,7 +317,11 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     "a-copy-renamed": (COPIED, "call the directory demo", then(option("path", "demo"))),
     "a-copy-added": (COPIED, "nodeagent add staging", then(option("may_create", False))),
     "a-servers-name-for-a-new-cluster": (NAMESAKE, "does not exist yet", then(no_directory)),
-    "a-servers-name-changed": (NAMESAKE, "give them other names", then(new_server("server2"))),
+    "a-servers-name-changed": (
+        NAMESAKE,
+        "give them names that are not in",
+        then(new_server("server2")),
+    ),
     "silent-servers-are-back": (SILENT, "when one answers", then(server_refuses(0))),
     "silent-servers-are-gone": (
         each(SILENT, server_refuses(10**6)),
@@ -331,7 +335,7 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     ),
     "restored-onto-a-server": (
         each(running, a_backup),
-        "`nodeagent reset` it",
+        "`nodeagent reset` the machine",
         then(lambda lab: lab.shell.remotes.update({SERVER: a_machine()})),
     ),
     "another-key": (
