@@ -273,11 +273,11 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         "specify the matching file with --program",
         then(option("program", "nodeagent-aarch64.pyz")),
     ),
-    "two-processors": (worker(**ARM), "take those out of the list", take_out(r"than (\w+),")),
+    "two-processors": (worker(**ARM), "take those out of the list", take_out(r"from (\w+),")),
     "another-processor-later": (
         each(running, one_more(**ARM)),
         "take those out of the list",
-        take_out(r"than (\w+),"),
+        take_out(r"from (\w+),"),
     ),
     "open-firewall": (no_firewall, "first create a firewall", then(a_firewall)),
     "open-closed": (no_firewall, "set ports.cluster to closed", set_key),
