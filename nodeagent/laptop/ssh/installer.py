@@ -108,6 +108,15 @@ class NotReady(HostError):
         return self
 
 
+class SeveralLoginsFailed(HostError):
+    """More than one machine is unreachable; the message has a line for each."""
+
+    def __init__(self, errors: Sequence[HostError]) -> None:
+        super().__init__("log in to", f"{len(errors)} machines", errors[0].cause)
+        lines = [one_line(f"{each.target}: {each.cause} ({each.hint})") for each in errors]
+        self.args = ("\n  ".join([f"could not log in to {self.target}:", *lines]),)
+
+
 @frozen_dataclass
 class SshInstaller:
     """Inspects, installs and waits for machines over SSH; `say` prints a line of progress."""
@@ -154,6 +163,8 @@ class SshInstaller:
         in_order = [errors[target.name] for target in targets if target.name in errors]
         if errors:
             others = [error for error in in_order if not isinstance(error, LoginError)]
+            if not waits and not others and len(in_order) > 1:
+                raise SeveralLoginsFailed(in_order)
             raise [*others, *errors.values()][0]
         return facts
 

@@ -20,7 +20,16 @@ from nodeagent.spec import spec
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
 from tests.unit.clusters.native import cluster as simulated_cluster
 from tests.unit.fakes import make_spec
-from tests.unit.laptop.remotes import LIST, PROGRAM, Remote, Rig, a_machine, rig, spec_of
+from tests.unit.laptop.remotes import (
+    LIST,
+    PROGRAM,
+    Remote,
+    Rig,
+    a_machine,
+    no_machines,
+    rig,
+    spec_of,
+)
 
 
 def test_machines_become_a_cluster() -> None:
@@ -182,6 +191,19 @@ def test_a_plan_and_an_address_without_a_route_wait_for_no_boot(
     lab = rig(worker2=Remote({}, refuses=1, login_error=cause))
     with pytest.raises(HostError, match=f"worker1: {cause} .correct its login"):
         lab.run(is_plan=is_plan)
+
+
+def test_a_plan_lists_every_unreachable_machine() -> None:
+    lab = no_machines()
+    names = ["server1", "server2", "server3", "worker1"]
+    for number, name in enumerate(names, 1):
+        lab.rent(name, f"eth0 192.0.2.{number}/24").refuses = 1
+    with pytest.raises(HostError) as caught:
+        lab.run(is_plan=True)
+    heading, *lines = str(caught.value).splitlines()
+    assert heading == "could not log in to 4 machines:"
+    for name, line in zip(names, lines, strict=True):
+        assert line.startswith(f"  {name}: Connection refused (correct its login")
 
 
 def test_a_failed_installation_is_shown_at_once_and_holds_up_no_other() -> None:
