@@ -288,7 +288,8 @@ class Pusher:
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""
         directory = self.cluster.directory
-        states = self._keep_nodes(node_state.read_required_states(self.cluster, request.left_out))
+        states = node_state.read_required_states(self.cluster, request.left_out, needs_server=True)
+        states = self._keep_nodes(states)
         written = self.read_cluster_yaml(states)
         directory.check_settings(written, self.check_strictly)
         cluster = self._with_listed_roles(written, states, request.left_out)

@@ -14,7 +14,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error
 from nodeagent.laptop.ssh.installer import NodeStatus
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine.docker.responses import (
@@ -166,9 +166,12 @@ def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
 
 
 def read_required_states(
-    cluster: RemoteCluster, left_out: Sequence[str]
+    cluster: RemoteCluster, left_out: Sequence[str], *, needs_server: bool = False
 ) -> dict[Target, NodeState]:
-    """Return the states of all machines except `left_out`; raises RefusedError if one fails."""
+    """Return the states of all machines except `left_out`; raises RefusedError if one fails.
+
+    The error suggests --without only if the command could work with the remaining machines.
+    """
     excluded = [cluster.machine(name) for name in left_out]
     machines = [machine for machine in cluster.machines if machine not in excluded]
     states = {}
@@ -177,14 +180,16 @@ def read_required_states(
         if isinstance(answer, WrongMachine):
             raise answer
         if isinstance(answer, HostError):
-            errors[machine.name] = answer
+            errors[machine] = answer
         else:
             states[machine] = answer
-    if errors:
-        causes = "; ".join(f"{name}: {one_line(str(error))}" for name, error in errors.items())
-        options = " ".join(f"--without {name}" for name in errors)
-        raise RefusedError(f"{causes}; correct that, or add {options}")
-    return states
+    if not errors:
+        return states
+    advice = "Fix that, and run this again."
+    if any(machine.role == "server" or not needs_server for machine in states):
+        advice = "Fix that, or add " + " ".join(f"--without {each.name}" for each in errors)
+    lines = [f"  {describe_error(machine, error)}" for machine, error in errors.items()]
+    raise RefusedError("\n".join(["could not read the state of these machines:", *lines, advice]))
 
 
 def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> None:

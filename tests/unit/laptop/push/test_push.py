@@ -76,10 +76,22 @@ def test_a_push_logs_in_everywhere_first_and_waits_only_once_for_a_worker_that_i
     laptop["cedar"].is_up = False
     calls: list[tuple[str, str]] = []
     laptop.shell.before_call = lambda node, script: calls.append((node.hostname, script))
-    with pytest.raises(RefusedError, match=r"timed out.*--without cedar"):
+    with pytest.raises(RefusedError, match=r"cedar: Connection timed out\n.*--without cedar"):
         laptop.push()
     assert set(calls[:3]) == {(name, IDENTITY_SCRIPT) for name in ("alder", "birch", "cedar")}
     assert [name for name, _ in calls].count("cedar") == 1
+
+
+@pytest.mark.parametrize("down", ["alder birch cedar", "alder"])
+def test_a_push_does_not_advise_leaving_out_all_servers(down: str) -> None:
+    laptop = Laptop()
+    for name in down.split():
+        laptop[name].is_up = False
+    with pytest.raises(RefusedError) as caught:
+        laptop.push()
+    _, *lines, advice = str(caught.value).splitlines()
+    assert lines == [f"  {name}: Connection timed out" for name in down.split()]
+    assert advice == "Fix that, and run this again."
 
 
 def test_a_drain_is_looked_up_by_the_host_name_and_not_by_the_name_in_the_list() -> None:
