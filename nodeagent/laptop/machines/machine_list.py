@@ -85,9 +85,7 @@ def from_logins(
         if not LOGIN.fullmatch(login):
             raise UsageError(f"{format_value(login)} is not a login: write [USER@]HOST[:PORT]")
     known = {target.login: target for target in listed}
-    count = 3 if len(logins) >= 3 else 1
-    if listed:
-        count = 0
+    count = 0 if listed else _default_server_count(len(logins))
     lines = [
         f"{_name_for(Login.parse(login).host)} {login} {'server' if at < count else 'worker'}"
         for at, login in enumerate(logins)
@@ -113,11 +111,15 @@ def check_roles(targets: Sequence[Target]) -> None:
             f"key: name all machines that should with {option}"
         )
     count = _count_servers(targets)
+    if count == 0 and not likely_servers:
+        names = [target.name for target in targets if "worker" not in target.name.lower()]
+        if names:
+            option = f"--servers, such as --servers {','.join(names[: _default_server_count(len(names))])}"
     if not 1 <= count <= MAX_SERVERS:
         raise UsageError(
             f"{count} of these machines would be servers, and a cluster has 1 to {MAX_SERVERS}, "
-            f"best 3: name them with {option}, or give them the role server in the list, or call "
-            "them server1, server2 and so on"
+            "ideally 3: give them the role server in the list, or call them server1, server2 and "
+            f"so on, or name them with {option}"
         )
 
 
@@ -130,6 +132,10 @@ def role_warning(targets: Sequence[Target]) -> str:
         f"{count} servers survive no more failures than {count - 1}, since more than half of them "
         f"must be running: use {count - 1} or {count + 1}"
     )
+
+
+def _default_server_count(machine_count: int) -> int:
+    return 3 if machine_count >= 3 else 1
 
 
 def _count_servers(targets: Sequence[Target]) -> int:

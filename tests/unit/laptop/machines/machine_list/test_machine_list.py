@@ -82,6 +82,17 @@ def test_each_mistake_in_a_list_has_its_message(
         machine_list.parse(text, servers)
 
 
+@pytest.mark.parametrize(
+    ("names", "servers"),
+    [("web1 web2 db1", "web1,web2,db1"), ("web1 db1", "web1"), ("worker1 a b c d", "a,b,c")],
+)
+def test_a_list_without_servers_suggests_an_option_that_works(names: str, servers: str) -> None:
+    text = "".join(f"{name} 192.0.2.{n}\n" for n, name in enumerate(names.split(), 1))
+    with pytest.raises(UsageError, match=f"such as --servers {servers}$"):
+        machine_list.parse(text)
+    assert machine_list.parse(text, servers.split(","))
+
+
 @pytest.mark.parametrize("address", ["192.0.2.1", "a-b.example.com", "me@web_1", "2001:db8::1"])
 def test_each_form_of_ssh_address_is_read(address: str) -> None:
     assert machine_list.parse(f"server1 {address}")[0].ssh == address
