@@ -127,6 +127,8 @@ def _read_targets(
         return machine_list.from_logins(logins, servers, directory.machines())
     text = read_machine_list(arguments.machines or directory.machines_file)
     if directory.machines():  # the servers may be in the directory's list
+        if not (servers or is_restore) and (logins := machine_list.bare_logins(text)):
+            return machine_list.from_logins(logins, (), directory.machines())
         return machine_list.parse_lines(text, servers, is_whole_cluster=is_restore)
     return machine_list.parse(text, servers)
 

@@ -277,7 +277,7 @@ def _read_machines(directory: ClusterDirectory) -> tuple[Sequence[Target], list[
     if text is None:
         return (), []
     try:
-        machines = machine_list.parse_lines(text)
+        machines = machine_list.parse_lines(text, is_whole_cluster=True)
         machine_list.check_roles(machines)
     except UsageError as error:
         return (), [Problem(str(directory.machines_file), None, "", str(error))]

@@ -94,6 +94,16 @@ def from_logins(
     return tuple(known.get(target.login, target) for target in targets)
 
 
+def bare_logins(text: str) -> list[str]:
+    """Return the logins of a list that has only `[USER@]IP[:PORT]` on each line; otherwise []."""
+    lines = [line.partition("#")[0].strip() for line in _clean_lines(text)]
+    logins = [line for line in lines if line]
+    are_bare = all(
+        LOGIN.fullmatch(each) and rows.ip_version(Login.parse(each).host) for each in logins
+    )
+    return logins if are_bare else []
+
+
 def check_roles(targets: Sequence[Target]) -> None:
     """Raise UsageError unless it is certain which machines get the cluster's key."""
     likely_servers = [
@@ -150,8 +160,11 @@ def parse_lines(
     `servers` selects the servers by name or by address. If it is empty, the servers are the
     machines with that role in the list, or otherwise the machines called `server` with a number.
     Like host names, these names are case-insensitive. The only machine of a whole cluster is its
-    server, unless its role or its name makes it a worker.
+    server, unless its role or its name makes it a worker. A whole cluster that is listed only by IP addresses
+    gets its roles as in `from_logins`.
     """
+    if is_whole_cluster and not servers and (logins := bare_logins(text)):
+        return from_logins(logins, (), ())
     machines = [rows.read_machine(row) for row in _read_rows(text)]
     if not machines:
         raise UsageError(f"the list of machines is empty; each line has {LINE_FORMAT}")
