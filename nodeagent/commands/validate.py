@@ -112,6 +112,7 @@ def _validate_machines(arguments: argparse.Namespace) -> None:
     else:
         print(machine_list.dump(targets), end="", flush=True)
     _warn_of_roles(targets)
+    _warn_of_addresses(targets)
 
 
 def _machines_as_json(targets: Sequence[Target]) -> list[dict[str, str]]:
@@ -125,6 +126,14 @@ def _warn_of_roles(targets: Sequence[Target]) -> None:
     from nodeagent.laptop.machines import machine_list
 
     warning = machine_list.role_warning(targets)
+    if warning:
+        log.warning("%s", warning)
+
+
+def _warn_of_addresses(targets: Sequence[Target]) -> None:
+    from nodeagent.laptop.machines import machine_list
+
+    warning = machine_list.address_warning(targets)
     if warning:
         log.warning("%s", warning)
 
@@ -267,6 +276,8 @@ def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
     else:
         print("\n".join(f"{file}: valid" for file in files), flush=True)
     _warn_of_roles(machines)
+    if not cluster_yaml.address:
+        _warn_of_addresses(machines)
 
 
 def _read_machines(directory: ClusterDirectory) -> tuple[Sequence[Target], list[Problem]]:

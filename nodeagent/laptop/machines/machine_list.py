@@ -144,6 +144,22 @@ def role_warning(targets: Sequence[Target]) -> str:
     )
 
 
+def address_warning(targets: Sequence[Target]) -> str:
+    """Return a warning if a cluster address is an IPv6 address or a name; otherwise "".
+
+    Such a list is valid, because the spec's `address` can select the IPv4 address on each machine.
+    """
+    affected = [
+        f"{each.name} ({each.address})" for each in targets if rows.ip_version(each.address) != 4
+    ]
+    if not affected:
+        return ""
+    return (
+        f"the list has no IPv4 address for the cluster's network on {', '.join(affected)}: add it after the login, "
+        "unless `address` in cluster.yaml selects it. IPv6 addresses and DNS names work only for SSH"
+    )
+
+
 def _default_server_count(machine_count: int) -> int:
     return 3 if machine_count >= 3 else 1
 

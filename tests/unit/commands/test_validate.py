@@ -169,3 +169,17 @@ def test_a_providers_url_as_the_repository_is_valid_with_one_warning(
     for warning in warnings:
         assert warning.startswith("cluster.yaml:3: backups.volumes.repository: ")
         assert f"`repository: {corrected}`" in warning
+
+
+@pytest.mark.parametrize("host", ["2001:db8::1", "vps.example.com"])
+def test_a_cluster_address_that_is_not_ipv4_gets_a_warning(host: str, capfd: Out) -> None:
+    write({"demo/machines.txt": f"server1 {host}\nworker1 b.example.com 10.0.0.2\n"})
+    for words in (["--machines", "demo/machines.txt"], ["demo"]):
+        assert main(["validate", *words]) == Exit.OK
+        warning = capfd.readouterr().err
+        assert "no IPv4 address for the cluster's network" in warning
+        assert f"server1 ({host})" in warning
+        assert "worker1" not in warning
+    write({"demo/cluster.yaml": "address: eth1\n"})
+    assert main(["validate", "demo"]) == Exit.OK
+    assert capfd.readouterr().err == ""
