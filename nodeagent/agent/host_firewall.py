@@ -35,23 +35,6 @@ UFW_CONF = Path("/etc/ufw/ufw.conf")  # contains ufw's on/off switch
 UFW_USER_RULES = Path("/etc/ufw/user.rules")  # the owner's or the image's rules
 ADDED_RULES = paths.STATE / "ufw-rules"  # the rules that nodeagent has added, one per line
 
-# docs/security.md describes each port. The ports of both kinds of Swarm are opened.
-TCP_PORTS = (
-    port_numbers.ENGINE_PORT,
-    port_numbers.SWARM_MANAGER_PORT,
-    port_numbers.CLASSIC_MANAGER_PORT,
-    port_numbers.ENGINE_GOSSIP_PORT,
-    port_numbers.CONSUL_RPC_PORT,
-    port_numbers.CONSUL_GOSSIP_PORT,
-    port_numbers.FILES_PORT,
-)
-UDP_PORTS = (
-    port_numbers.VXLAN_PORT,
-    port_numbers.ENGINE_GOSSIP_PORT,
-    port_numbers.CONSUL_GOSSIP_PORT,
-    port_numbers.WIREGUARD_PORT,
-)
-
 
 @frozen_dataclass
 class ChangeUfw:
@@ -70,13 +53,6 @@ class ChangeUfw:
             log.warning("%s", error)
 
 
-def _port_with_offset(node: Spec, port: int) -> int:
-    """Return a port with the spec's Consul offset, which `port_numbers` could not read yet."""
-    if port not in (port_numbers.CONSUL_RPC_PORT, port_numbers.CONSUL_GOSSIP_PORT):
-        return port
-    return port - port_numbers.CONSUL_OFFSET + (node.consul.port_offset or 0)
-
-
 def changes_to_open(node: Spec, host: Host) -> list[Change]:
     """Return the changes that let other nodes reach a new node, before it first starts.
 
@@ -90,7 +66,7 @@ def changes_to_open(node: Spec, host: Host) -> list[Change]:
     owners_rules = host.files.read(UFW_USER_RULES) or ""
     # Rules for the Swarm's ports prove nothing: the owner may not know that Consul needs ports,
     # too.
-    gossip_port = _port_with_offset(node, port_numbers.CONSUL_GOSSIP_PORT)
+    _, gossip_port = port_numbers.consul_ports(node.consul.port_offset)
     allows_gossip = re.search(rf"\b{gossip_port}\b", owners_rules)
     # If there is a record, an earlier run was killed after adding some rules. ufw adds no rule
     # twice.
@@ -131,8 +107,10 @@ def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[
 
 def _ufw_rules(node: Spec, networks: list[IPv4Network]) -> list[str]:
     """Return the ufw rules for a cluster in these networks; see ufw(8)."""
-    tcp_ports = ",".join(str(_port_with_offset(node, port)) for port in TCP_PORTS)
-    udp_ports = ",".join(str(_port_with_offset(node, port)) for port in UDP_PORTS)
+    # docs/security.md describes each port. The ports of both kinds of Swarm are opened.
+    opened = port_numbers.cluster_ports(node.consul.port_offset, with_classic=True)
+    tcp_ports = ",".join(map(str, opened["tcp"]))
+    udp_ports = ",".join(map(str, opened["udp"]))
     rules = []
     for network in networks:
         rules += [

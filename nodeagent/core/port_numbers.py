@@ -48,3 +48,25 @@ DNS_ADDRESS = "169.254.53.53"  # for containers; link-local, so no router forwar
 METADATA_ADDRESS = "169.254.169.254"
 #: The others are Scaleway's and Alibaba's, as cloud-init has them (DataSourceScaleway, …AliYun).
 METADATA_ADDRESSES = (METADATA_ADDRESS, "169.254.42.42", "100.100.100.200")
+
+
+def consul_ports(offset: int | None) -> tuple[int, int]:
+    """Return Consul's RPC and gossip ports for a spec's `consul.port_offset`.
+
+    The constants above cannot be used on the user's computer, or before `install` has saved the
+    offset.
+    """
+    shift = (offset or 0) - CONSUL_OFFSET
+    return CONSUL_RPC_PORT + shift, CONSUL_GOSSIP_PORT + shift
+
+
+def cluster_ports(offset: int | None, *, with_classic: bool = False) -> dict[str, tuple[int, ...]]:
+    """Return the ports that nodes use between each other, by protocol, for this Consul offset."""
+    rpc, gossip = consul_ports(offset)
+    swarm: tuple[int, ...] = (SWARM_MANAGER_PORT,)
+    if with_classic:
+        swarm = (ENGINE_PORT, SWARM_MANAGER_PORT, CLASSIC_MANAGER_PORT)
+    return {
+        "tcp": (*swarm, ENGINE_GOSSIP_PORT, rpc, gossip, FILES_PORT),
+        "udp": (VXLAN_PORT, ENGINE_GOSSIP_PORT, gossip, WIREGUARD_PORT),
+    }

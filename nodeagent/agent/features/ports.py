@@ -298,29 +298,9 @@ def _nft_set(elements: Iterable[str]) -> str:
 
 
 def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
-    """Return the ports of Consul, the Swarm and the agent that only nodes may reach, by protocol.
-
-    Consul's ports are computed from the spec, because `install` needs them before `port_numbers`
-    knows their offset.
-    """
-    offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
-    tcp_and_udp = (
-        port_numbers.ENGINE_GOSSIP_PORT,
-        port_numbers.CONSUL_GOSSIP_PORT + offset,
-        port_numbers.FILES_PORT,
-    )
-    return {
-        "tcp": tuple(
-            sorted(
-                (
-                    port_numbers.SWARM_MANAGER_PORT,
-                    port_numbers.CONSUL_RPC_PORT + offset,
-                    *tcp_and_udp,
-                )
-            )
-        ),
-        "udp": tuple(sorted((port_numbers.VXLAN_PORT, *tcp_and_udp))),
-    }
+    """Return the ports of Consul, the Swarm and the agent that only nodes may reach."""
+    ports = port_numbers.cluster_ports(cluster.consul.port_offset)
+    return {protocol: tuple(sorted(numbers)) for protocol, numbers in ports.items()}
 
 
 def observe_senders(spec: NodeSpec, host: Host) -> AllowedSenders:

@@ -49,9 +49,8 @@ FILES = ProbePort("tcp", port_numbers.FILES_PORT, is_for_servers=True)
 
 def agent_ports(cluster: Cluster) -> list[ProbePort]:
     """Return the ports that Consul and the agent need between the nodes."""
-    offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
-    gossip = port_numbers.CONSUL_GOSSIP_PORT + offset
-    rpc = ProbePort("tcp", port_numbers.CONSUL_RPC_PORT + offset, is_for_servers=True)
+    rpc_port, gossip = port_numbers.consul_ports(cluster.consul.port_offset)
+    rpc = ProbePort("tcp", rpc_port, is_for_servers=True)
     ports = [rpc, ProbePort("tcp", gossip), ProbePort("udp", gossip), FILES]
     if cluster.network.is_encrypted or cluster.ports.is_cluster_closed:
         ports.append(
