@@ -1,4 +1,4 @@
-"""A cluster's directory whose machines are in memory, and answer verbs from tables."""
+"""A cluster's directory whose machines are in memory, and answer commands from tables."""
 
 from __future__ import annotations
 

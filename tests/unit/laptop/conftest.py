@@ -1,4 +1,4 @@
-"""Spares the tests of the laptop's verbs most of their YAML, which would take half of the time."""
+"""Spares the tests of the laptop's commands most of their YAML, which takes half of the time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Machines in memory that do what the scripts of the laptop's verbs say, and that laptop.
+"""Machines in memory that do what the scripts of the laptop's commands say, and that laptop.
 
 tests/contract/test_push_scripts.py holds them to the scripts of `push`, and tests/journeys/laptop
 runs all scripts on real machines.
@@ -243,7 +243,7 @@ class Shell:
                 node.is_member = node.is_running = node.is_installed = True
                 self.nodes[node.hostname] = node
             case _ if script == RUN_NODEAGENT:
-                return self._run_verb(arguments)
+                return self._run_command(arguments)
             case push_node.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
             case serial.RECORD_SCRIPT:
@@ -272,7 +272,7 @@ class Shell:
                 return self._push(node, script, arguments, _unpack(stdin) if stdin else {})
         return 0
 
-    def _run_verb(self, words: tuple[str, ...]) -> int:
+    def _run_command(self, words: tuple[str, ...]) -> int:
         match words:
             case "secrets", "forget", name:
                 [node] = [each for each in self.rebuilt.values() if each.hostname == name]

@@ -1,4 +1,4 @@
-"""Plays a seeded sequence of the laptop's verbs and of accidents, and returns the harm done.
+"""Plays a seeded sequence of the laptop's commands and of accidents, and returns the harm done.
 
 Two colleagues have a copy of the directory each. Their commands are typed on the real command line,
 and reach the machines of `cluster_model.py`, which have no guards of their own.
@@ -264,7 +264,7 @@ class Sequencer:
         self.log.append(f"{node.hostname} is down")
 
     def _wrong_line(self, copy: _Copy) -> None:
-        """Run a verb with swapped logins, or with that of a machine of the other cluster."""
+        """Run a command with swapped logins, or with that of a machine of the other cluster."""
         directory = copy.laptop.directory
         first, second = self._listed(copy), self._listed(copy)
         logins = {first: second, second: first}
@@ -284,7 +284,7 @@ class Sequencer:
             directory.files.remove(Path(f"demo/nodes/{first}.yaml"))
 
     def _damage_keys(self, copy: _Copy) -> None:
-        """Both copies lose the key; then one is uninstalled from, or the next verb mends it."""
+        """Both copies lose the key; then one is uninstalled from, or the next command fixes it."""
         text = self.random.choice(("", keys_of("demo")[:100], keys_of("another")))
         self._other(copy).laptop.directory.files.remove(Path("demo/secrets.json"))
         copy.laptop.directory.files.write(Path("demo/secrets.json"), text, 0o600)
@@ -480,7 +480,7 @@ class Sequencer:
 
 
 def run_command(verb: str, words: Sequence[str]) -> tuple[str, int]:
-    """Return what a verb prints, and its exit code."""
+    """Return what a command prints, and its exit code."""
     arguments = _parser(verb).parse_args([verb, "demo", *words])
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
         try:
@@ -502,7 +502,7 @@ def _reaper_after(spec_text: str) -> object:
 
 
 def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
-    """Let the verbs run in this empty directory, in one thread and with a clock that jumps."""
+    """Let the commands run in this empty directory, in one thread and with a clock that jumps."""
     (directory / "demo").mkdir()
     monkeypatch.chdir(directory)
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", FakeClock)

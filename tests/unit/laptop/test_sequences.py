@@ -1,4 +1,4 @@
-"""Seeded sequences of the laptop's verbs do no harm; without a guard, some do.
+"""Seeded sequences of the laptop's commands do no harm; without a guard, some do.
 
 `SEEDS=17` or `SEEDS=0-1999` chooses others. A failure shows the commands and what they printed.
 """

@@ -1,4 +1,4 @@
-"""`ssh` and `exec`, and what every other verb does with a cluster's directory."""
+"""`ssh` and `exec`, and what every other command does with a cluster's directory."""
 
 from __future__ import annotations
 
@@ -101,10 +101,10 @@ def test_a_reset_of_one_node_is_not_answered_with_one_of_all(
     assert machines.calls == []
 
 
-# -- No verb that is given a cluster's directory changes the owner's computer outside of it.
+# -- No command that is given a cluster's directory changes the owner's computer outside of it.
 
 WRITING_EVENTS = ("os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.chmod", "os.symlink")
-#: What follows the verb, where that is more than the directory.
+#: What follows the command, where that is more than the directory.
 ARGUMENTS = {
     "secrets": ["rotate demo gossip", "forget demo worker1", "new demo", "demo rotate ca"],
     "add": ["demo worker2 192.0.2.11"],
@@ -143,7 +143,7 @@ def recording_changes() -> Iterator[list[str]]:
 @pytest.mark.parametrize(
     "line", [f"{verb} {rest}" for verb in PUBLIC_COMMANDS for rest in ARGUMENTS.get(verb, ["demo"])]
 )
-def test_a_verb_with_a_directory_changes_nothing_outside_of_it(
+def test_a_command_with_a_directory_changes_nothing_outside_of_it(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
@@ -157,7 +157,7 @@ def test_a_verb_with_a_directory_changes_nothing_outside_of_it(
 @pytest.mark.parametrize(
     "line", ["pause demo2", "resume", "services", "secrets rotate ca", "drain"]
 )
-def test_a_verb_for_nodes_refuses_the_owners_computer(
+def test_a_command_for_nodes_refuses_the_owners_computer(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, capfd: Out, line: str
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)

@@ -395,9 +395,9 @@ def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() ->
     assert laptop.shell.installed_on == ["alder"]
 
 
-@pytest.mark.parametrize("way_on", ["pin", "force"])
+@pytest.mark.parametrize("choice", ["pin", "force"])
 @pytest.mark.parametrize("verb", ["push", "remove"])
-def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, way_on: str) -> None:
+def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, choice: str) -> None:
     laptop = Laptop()
     laptop.model.services.append(database := Service("db", "cedar"))
     laptop.write(OPTION)
@@ -407,11 +407,11 @@ def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, way_o
         with pytest.raises(RefusedError, match=r"(?s)node.hostname==cedar db.*add --force"):
             run(is_plan=is_plan)
     laptop.shell.commands_left = float("inf")
-    database.is_pinned = way_on == "pin"
+    database.is_pinned = choice == "pin"
     with contextlib.suppress(ServicesDown):  # if its node is removed
-        run(is_forced=way_on == "force")
+        run(is_forced=choice == "force")
     assert (database.node == "cedar") == database.is_pinned
-    assert ("cedar" in laptop.shell.forced_drains) == (way_on == "force")
+    assert ("cedar" in laptop.shell.forced_drains) == (choice == "force")
 
 
 def test_no_node_is_removed_while_the_list_names_no_server_that_knows_its_data() -> None:

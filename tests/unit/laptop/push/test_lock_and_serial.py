@@ -41,8 +41,8 @@ def follow_echo(laptop: Laptop, message: str) -> None:
     laptop.write(f"{serial}\n", file)
 
 
-@pytest.mark.parametrize("way_on", ["pull", "same-edit", "undo"])
-def test_an_older_copy_is_refused_with_what_it_would_undo(way_on: str) -> None:
+@pytest.mark.parametrize("choice", ["pull", "same-edit", "undo"])
+def test_an_older_copy_is_refused_with_what_it_would_undo(choice: str) -> None:
     first, second = two_copies()
     second.write(BALANCE)
     message = refusal(second.push)
@@ -50,14 +50,14 @@ def test_an_older_copy_is_refused_with_what_it_would_undo(way_on: str) -> None:
     assert "  birch, cedar, alder: ports.public: [443] -> (default) (push 1 by " in message
     assert "balance" not in message
     assert (first.shell.installed_on, second.read("serial")) == ([], "")
-    if way_on == "pull":
+    if choice == "pull":
         second.pull(first)
-    if way_on == "undo":
+    if choice == "undo":
         follow_echo(second, message)
     else:
         second.write(PORTS + BALANCE)
     second.push()
-    assert ("ports" in second["birch"].settings) == (way_on != "undo")
+    assert ("ports" in second["birch"].settings) == (choice != "undo")
     assert "balance: true -> (default) (push 2 by " in refusal(first.push)
 
 
@@ -182,7 +182,7 @@ def during_first_installation(laptop: Laptop, action: Callable[[], object]) -> N
     laptop.shell.before_change = interfere
 
 
-def test_no_verb_runs_beside_a_push() -> None:
+def test_no_command_runs_beside_a_push() -> None:
     first = Laptop()
     second = first.clone()
     first.write(PORTS)

@@ -186,7 +186,7 @@ def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machi
         ("update demo --now", "update --now --force"),
     ],
 )
-def test_data_on_a_node_stops_a_verb_here_whichever_release_the_servers_have(
+def test_data_on_a_node_stops_a_command_here_whichever_release_the_servers_have(
     typed: str, sent: str, machines: Machines, capfd: pytest.CaptureFixture[str]
 ) -> None:
     usable = {"Spec": {"Role": "worker", "Availability": "active"}, "Status": {"State": "ready"}}
