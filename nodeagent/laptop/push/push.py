@@ -326,8 +326,10 @@ class Pusher:
         if address and (are_new or has_moved) and not is_plan:
             restic_credentials.try_storage(self.cluster, server, address, credentials)
         if are_new:
-            verb = "would get" if is_plan else "gets"
-            self.cluster.say(f"The cluster {verb} new credentials: {', '.join(credentials.files)}")
+            action = "would get" if is_plan else "gets"
+            self.cluster.say(
+                f"The cluster {action} new credentials: {', '.join(credentials.files)}"
+            )
             if not is_plan:
                 self.cluster.directory.ignore_keys_in_git()
                 restic_credentials.store(credentials, rollout.cluster, self.cluster.shell, server)
