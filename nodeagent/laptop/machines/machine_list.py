@@ -124,7 +124,8 @@ def check_roles(targets: Sequence[Target]) -> None:
     if count == 0 and not likely_servers:
         names = [target.name for target in targets if "worker" not in target.name.lower()]
         if names:
-            option = f"--servers, such as --servers {','.join(names[: _default_server_count(len(names))])}"
+            suggested = names[: _default_server_count(len(names))]
+            option = f"--servers, such as --servers {','.join(suggested)}"
     if not 1 <= count <= MAX_SERVERS:
         raise UsageError(
             f"{count} of these machines would be servers, and a cluster has 1 to {MAX_SERVERS}, "
@@ -155,8 +156,9 @@ def address_warning(targets: Sequence[Target]) -> str:
     if not affected:
         return ""
     return (
-        f"the list has no IPv4 address for the cluster's network on {', '.join(affected)}: add it after the login, "
-        "unless `address` in cluster.yaml selects it. IPv6 addresses and DNS names work only for SSH"
+        f"the list has no IPv4 address for the cluster's network on {', '.join(affected)}: add it "
+        "after the login, unless `address` in cluster.yaml selects it. IPv6 addresses and DNS "
+        "names work only for SSH"
     )
 
 
@@ -176,8 +178,9 @@ def parse_lines(
     `servers` selects the servers by name or by address. If it is empty, the servers are the
     machines with that role in the list, or otherwise the machines called `server` with a number.
     Like host names, these names are case-insensitive. The only machine of a whole cluster is its
-    server, unless its role or its name makes it a worker. A whole cluster that is listed only by IP addresses
-    gets its roles as in `from_logins`.
+    server, unless its role or its name makes it a worker.
+
+    A whole cluster that is listed only by IP addresses gets its roles as in `from_logins`.
     """
     if is_whole_cluster and not servers and (logins := bare_logins(text)):
         return from_logins(logins, (), ())
