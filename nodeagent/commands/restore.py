@@ -157,7 +157,7 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
 
 
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
-    from nodeagent.laptop import restore as laptop_restore
+    from nodeagent.laptop import restore
 
     _check_subject(arguments, arguments.what, selection)
     words = selection.words
@@ -167,7 +167,7 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += [arguments.what] if arguments.what else []
     answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-    return laptop_restore.relay(open_cluster(Path(arguments.directory)), "restore", words, answers)
+    return restore.relay(open_cluster(Path(arguments.directory)), "restore", words, answers)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
