@@ -325,7 +325,7 @@ def _is_clusters_swarm(spec: NodeSpec, host: Host, state: DepartureState, swarm:
     """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
     keys = swarm_records.SwarmKeys.from_spec(spec)
     record = state.entry(keys.worker_entry)
-    if swarm.cluster_id in record.value:  # also if a join never finished, and there is no id yet
+    if swarm.cluster_id in record.value:  # even if a join never finished, and there is no id yet
         return True
     if swarm.labels.get(CLUSTER_LABEL) == spec.cluster:
         return True
