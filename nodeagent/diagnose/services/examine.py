@@ -21,7 +21,7 @@ from nodeagent.diagnose.limits import counters
 from nodeagent.diagnose.network.routes import docker_interface_towards
 from nodeagent.diagnose.services import peers
 from nodeagent.diagnose.services.inventory import (
-    RunningContainer,
+    KnownContainer,
     odd_variables_of,
     read_inventory,
     read_networks,
@@ -76,7 +76,7 @@ def examine_logs(context: Context, logs: Sequence[LogTail]) -> list[Trouble]:
     if not suspects or not context.is_active(paths.ENGINE_UNIT):
         return []
     inventory = context.cached(read_inventory)
-    by_name: dict[str, RunningContainer] = {}  # one of each service, on this node if there is one
+    by_name: dict[str, KnownContainer] = {}  # one of each service, on this node if there is one
     for container in sorted(inventory.containers, key=lambda each: not each.pid):
         if (container.container_id or container.task_id) in suspects:
             by_name.setdefault(container.name, container)
@@ -284,7 +284,7 @@ MAX_ADDRESSES = 8  # of one task, each with a call of `ip`
 SAMPLE_S = 3.0  # between two readings of a counter
 
 
-def examine_routes(context: Context, tasks: Sequence[RunningContainer]) -> Iterator[Trouble]:
+def examine_routes(context: Context, tasks: Sequence[KnownContainer]) -> Iterator[Trouble]:
     """Yield the tasks on this node that keep sending packets for which there is no route.
 
     An occasional check for updates is not reported, nor is a past wait for a peer.
@@ -304,13 +304,13 @@ def examine_routes(context: Context, tasks: Sequence[RunningContainer]) -> Itera
             yield client.complete({"kind": "no-route-out", "detail": ", ".join(client.networks)})
 
 
-def _attempts_without_route(context: Context, task: RunningContainer) -> int:
+def _attempts_without_route(context: Context, task: KnownContainer) -> int:
     text = counters.read(context, f"/proc/{task.pid}/net/snmp")
     rows = [line.split() for line in text.splitlines() if line.startswith("Ip:")]
     return int(dict(zip(*rows, strict=True)).get("OutNoRoutes", 0))
 
 
-def examine_dns_servers(context: Context, task: RunningContainer) -> Iterator[Trouble]:
+def examine_dns_servers(context: Context, task: KnownContainer) -> Iterator[Trouble]:
     """Yield the DNS server of a task on this node, if an overlay network's subnet hides it."""
     path = f"{container_directory(context, task.container_id)}/hostconfig.json"
     for server in (parse_json_object(context.read_text(path)).get("Dns") or ())[:1]:
@@ -319,7 +319,7 @@ def examine_dns_servers(context: Context, task: RunningContainer) -> Iterator[Tr
             yield client.complete({"kind": "dns-hidden", "host": server, "detail": network})
 
 
-def examine_addresses(context: Context, task: RunningContainer) -> Iterator[Trouble]:
+def examine_addresses(context: Context, task: KnownContainer) -> Iterator[Trouble]:
     """Yield an address in a task's variables or log that this node routes into an own bridge."""
     endpoints = endpoints_in_environment(task.environment)
     since = context.probes.clock()["now"] - RECENT_S
@@ -419,7 +419,7 @@ def _explain(context: Context, name: str, endpoint: Endpoint) -> Iterator[Troubl
             yield client.complete({**trouble, "host": endpoint.host, "port": endpoint.port})
 
 
-def examine_passwords(context: Context, task: RunningContainer) -> Iterator[Trouble]:
+def examine_passwords(context: Context, task: KnownContainer) -> Iterator[Trouble]:
     """Yield the odd password or token of a task on this node, if its own log names it."""
     logs = {stored["id"]: text for stored, text in context.cached(read_log_tails)}
     if task.container_id not in logs:
@@ -433,7 +433,7 @@ def examine_passwords(context: Context, task: RunningContainer) -> Iterator[Trou
             return
 
 
-def examine_localhost(context: Context, task: RunningContainer) -> Iterator[Trouble]:
+def examine_localhost(context: Context, task: KnownContainer) -> Iterator[Trouble]:
     """Yield the peer that has a port which a task on this node seeks on localhost.
 
     An address for HTTP is left out, since it is often meant for a browser.
@@ -488,7 +488,7 @@ def _explain_move(service: SwarmService, left: LeftData, mount: str, now: float)
     return {**trouble, "advice": advice, "constraints": [constraint]}
 
 
-def examine_anonymous(context: Context, task: RunningContainer) -> Iterator[Trouble]:
+def examine_anonymous(context: Context, task: KnownContainer) -> Iterator[Trouble]:
     """Yield the anonymous volume to which a task on this node writes, if it has no other data.
 
     An image's VOLUME gives each task a new one, unless a mount has exactly that target.
@@ -517,7 +517,7 @@ def examine_anonymous(context: Context, task: RunningContainer) -> Iterator[Trou
         yield {**trouble, "kind": "data-lost" if was_replaced else "anonymous"}
 
 
-def _has_new_file(context: Context, task: RunningContainer, target: str) -> bool:
+def _has_new_file(context: Context, task: KnownContainer, target: str) -> bool:
     """Whether the task has written a file in the top two levels of a mount."""
     path = task.written[target]
     files = context.files(f"{path}/*", f"{path}/*/*", limit=MAX_FILES).values()

@@ -52,7 +52,7 @@ class ListedNetwork(JsonView):
 
 
 @frozen_dataclass(kw_only=True)
-class RunningContainer:
+class KnownContainer:
     """A running container, on this node or on another."""
 
     name: str  # of its service, if it is a task
@@ -75,7 +75,7 @@ class RunningContainer:
 
 @frozen_dataclass(kw_only=True)
 class Inventory:
-    containers: list[RunningContainer]
+    containers: list[KnownContainer]
     networks: list[ListedNetwork]
     services: Sequence[SwarmService] = ()  # all on a manager, else none
     nodes: Sequence[SwarmNode] = ()  # likewise
@@ -113,9 +113,9 @@ def read_inventory(context: Context) -> Inventory:
     )
 
 
-def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> RunningContainer:
+def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> KnownContainer:
     mounts = {mount.target: mount.source for mount in task.template.mounts}
-    return RunningContainer(
+    return KnownContainer(
         name=service_name,
         task_id=task.id,
         node=node.name,
@@ -129,7 +129,7 @@ def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> Runn
 
 def local_container(
     context: Context, stored: StoredContainer, *, is_on_manager: bool = False
-) -> RunningContainer:
+) -> KnownContainer:
     """A `StoredContainer` lacks the environment, which may hold secrets, so its file is read."""
     path = f"{container_directory(context, stored['id'])}/{CONFIG_FILE}"
     file = parse_json_object(context.read_text(path))
@@ -148,7 +148,7 @@ def local_container(
                 anonymous.append(target)
     secrets = file.get("SecretReferences") or ()
     files = [*secrets, *(file.get("ConfigReferences") or ())]
-    return RunningContainer(
+    return KnownContainer(
         name=name,
         aliases=aliases,
         is_task=bool(stored["service"]),
@@ -166,7 +166,7 @@ def local_container(
     )
 
 
-def odd_variables_of(context: Context, container: RunningContainer) -> Iterator[OddVariable]:
+def odd_variables_of(context: Context, container: KnownContainer) -> Iterator[OddVariable]:
     """Of a secret, only the last byte is read, and only if it is as short as a password."""
 
     def ends_in_newline(target: str) -> bool:
@@ -183,7 +183,7 @@ def odd_variables_of(context: Context, container: RunningContainer) -> Iterator[
 
 def _tasks_from_gossip(
     context: Context, networks: Sequence[ListedNetwork]
-) -> Iterator[RunningContainer]:
+) -> Iterator[KnownContainer]:
     """Yield the tasks that the gossip has made known in this node's overlay networks."""
     for network in networks:
         if network.driver != "overlay" or network.name == "ingress":
@@ -195,7 +195,7 @@ def _tasks_from_gossip(
         services = nested_object(details, "Services")
         for name in filter(None, services):  # under "" are the containers that are not tasks
             for task in services[name].get("Tasks") or ():
-                yield RunningContainer(
+                yield KnownContainer(
                     name=name,
                     node=nested_object(task, "Info").get("Host IP", "another node"),
                     addresses={network.name: task["EndpointIP"]},

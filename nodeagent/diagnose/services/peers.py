@@ -12,7 +12,7 @@ import sys
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network.dns import resolve_in_container
-from nodeagent.diagnose.services.inventory import Inventory, RunningContainer
+from nodeagent.diagnose.services.inventory import Inventory, KnownContainer
 from nodeagent.diagnose.services.logs import Endpoint
 from nodeagent.diagnose.services.names import PeerResolver
 from nodeagent.diagnose.services.trouble import Trouble
@@ -29,7 +29,7 @@ MAX_TESTED_PEERS = 4
 class Client:
     """A running container, and its peers, which go by their names."""
 
-    def __init__(self, context: Context, inventory: Inventory, container: RunningContainer) -> None:
+    def __init__(self, context: Context, inventory: Inventory, container: KnownContainer) -> None:
         self.context = context
         self.inventory = inventory
         self.container = container
@@ -44,7 +44,7 @@ class Client:
         """Return the service of this name; an empty one on a worker, or for a container's name."""
         return next((each for each in self.inventory.services if each.name == name), SwarmService())
 
-    def containers_of(self, name: str) -> list[RunningContainer]:
+    def containers_of(self, name: str) -> list[KnownContainer]:
         """Return the containers of a peer, those on this node first."""
         named = [each for each in self.inventory.containers if each.name == name]
         return sorted(named, key=lambda each: not each.pid)
@@ -258,7 +258,7 @@ def _explain_port(client: Client, peer: str, port: int) -> Trouble | None:
     return _trouble(client, "refused", peer) if answer == "refused" else None
 
 
-def _connect(client: Client, target: RunningContainer, port: int) -> tuple[str, str]:
+def _connect(client: Client, target: KnownContainer, port: int) -> tuple[str, str]:
     """Return a network that both are in, and the outcome of a connection there; "" for none."""
     for network in client.container.addresses:
         if network != "ingress" and (address := target.addresses.get(network)):
@@ -266,7 +266,7 @@ def _connect(client: Client, target: RunningContainer, port: int) -> tuple[str, 
     return "", ""
 
 
-def _explain_listeners(client: Client, target: RunningContainer, port: int) -> Trouble | None:
+def _explain_listeners(client: Client, target: KnownContainer, port: int) -> Trouble | None:
     """Return where a container on this node listens, unless it does so on this port."""
     listeners = read_listeners(client.context, target.pid, "tcp")
     ports = sorted({each.port for each in listeners if not each.address.is_loopback})
@@ -284,7 +284,7 @@ def target_ports(service: SwarmService) -> dict[int, int]:
     }
 
 
-def listens(context: Context, container: RunningContainer, port: int) -> bool:
+def listens(context: Context, container: KnownContainer, port: int) -> bool:
     """Whether a container on this node listens on a port, with TCP or UDP, at any address."""
     sockets = [read_listeners(context, container.pid, protocol) for protocol in ("tcp", "udp")]
     return any(each.port == port for each in (*sockets[0], *sockets[1]))
@@ -339,7 +339,7 @@ except OSError:
 
 
 def _resolve_as_container(
-    context: Context, container: RunningContainer, name: str
+    context: Context, container: KnownContainer, name: str
 ) -> list[str] | None:
     """Return a name's addresses in a container on this node; None if that cannot be tested."""
     if not container.pid:
@@ -356,7 +356,7 @@ def _resolve_as_container(
 
 
 def _connect_as_container(
-    context: Context, container: RunningContainer, address: str, port: int
+    context: Context, container: KnownContainer, address: str, port: int
 ) -> str:
     """Return connected, refused or unreachable; "" if it cannot be tested."""
     if not container.pid:
