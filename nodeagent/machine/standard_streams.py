@@ -147,6 +147,7 @@ class _Interruptions:
         self._handlers: dict[int, Any] = {}  # the previous handlers
         self._has_ended = False
         self._wakeup_writer = -1
+        self._join_waker: Callable[[], None] = lambda: None
 
     @property
     def is_active(self) -> bool:
@@ -160,7 +161,9 @@ class _Interruptions:
         reader, self._wakeup_writer = os.pipe()
         os.set_blocking(self._wakeup_writer, False)
         signal.set_wakeup_fd(self._wakeup_writer)
-        threading.Thread(target=self._wake_main_thread, args=(reader,), daemon=True).start()
+        waker = threading.Thread(target=self._wake_main_thread, args=(reader,), daemon=True)
+        waker.start()
+        self._join_waker = waker.join
         for number in (signal.SIGTERM, signal.SIGHUP):
             if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # nohup
                 self._handlers[number] = signal.signal(number, self._raise)
@@ -171,6 +174,7 @@ class _Interruptions:
         self.end()
         signal.set_wakeup_fd(-1)
         os.close(self._wakeup_writer)
+        self._join_waker()  # or it could still pass a signal on when the handlers are gone
         while self._handlers:
             signal.signal(*self._handlers.popitem())
 
