@@ -12,8 +12,16 @@ from pathlib import Path
 
 from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core import paths
-from nodeagent.core.errors import NotRootError, UsageError
+from nodeagent.core.errors import Exit, NotRootError, UsageError
 from nodeagent.core.quantities import duration_s
+
+#: Scripts can rely on these exit codes, which the commands have always had without an installation.
+_NOT_INSTALLED_EXIT_CODES = {
+    "status": Exit.WAITING,
+    "diagnose": Exit.BLOCKED,
+    "backup": Exit.BAD_SPEC,
+    "validate": Exit.BAD_SPEC,
+}
 
 PLAN_HELP = "show what would be done, without changing anything"
 
@@ -94,7 +102,9 @@ def require_node(command: str) -> None:
 def require_installation(command: str) -> None:
     """Raise UsageError if this machine has neither a spec nor an installed program."""
     if _has_no_spec() and not paths.LAUNCHER.exists():
-        raise UsageError(_not_a_node_message(command))
+        error = UsageError(_not_a_node_message(command))
+        error.exit_code = _NOT_INSTALLED_EXIT_CODES.get(command.split()[0], Exit.USAGE)
+        raise error
 
 
 def require_linux(command: str) -> None:

@@ -28,9 +28,11 @@ def _on_the_users_computer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr("sys.dont_write_bytecode", False)  # diagnose sets it
 
 
-@pytest.mark.parametrize("command", ["status", "diagnose", "backup", "validate"])
-def test_the_cluster_directory_is_asked_for(command: str, capfd: Out) -> None:
-    assert main([command]) == Exit.USAGE
+@pytest.mark.parametrize(
+    ("command", "released_code"), [("status", 6), ("diagnose", 3), ("backup", 78), ("validate", 78)]
+)
+def test_the_cluster_directory_is_asked_for(command: str, released_code: int, capfd: Out) -> None:
+    assert main([command]) == released_code
     printed = capfd.readouterr()
     assert printed.out == ""
     assert "this machine is not a node" in printed.err
