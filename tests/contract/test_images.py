@@ -247,3 +247,7 @@ def test_a_program_is_found_by_the_images_path(tmp_path: Path, packer: str) -> N
     program = tmp_path / "consul"
     ImageArchives().unpack_program(tmp_path / "image.tar", "bitnami/consul:1", program)
     assert program.read_bytes() == b"program"
+
+    (tmp_path / "image.tar").write_bytes(tree(parts | {"layer.tar": layer[:20]}))
+    with pytest.raises(HostError, match="could not unpack"):
+        ImageArchives().unpack_program(tmp_path / "image.tar", "bitnami/consul:1", program)

@@ -89,6 +89,7 @@ def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
         yield
     except (
         tarfile.TarError,
+        subprocess.CalledProcessError,
         OSError,
         EOFError,
         ValueError,
