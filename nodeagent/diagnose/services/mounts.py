@@ -26,7 +26,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
 from nodeagent.shared.fixes import loses_data
 
-# -- Mounts that could not be set up
+# -- Mount errors
 #
 # The wordings are those of moby daemon/cluster/executor/container/validate.go, daemon/volume/,
 # daemon/container_operations_unix.go and daemon/oci_linux.go, and of runc's rootfs_linux.go.
