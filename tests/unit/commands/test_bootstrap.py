@@ -48,7 +48,7 @@ def test_a_file_of_logins_is_read_like_the_same_arguments(
 ) -> None:
     targets = []
 
-    def run(_bootstrap: object, request: bootstrap.BootstrapRequest) -> Exit:
+    def run(_bootstrap: object, request: BootstrapRequest) -> Exit:
         targets.append(request.targets)
         return Exit.OK
 
