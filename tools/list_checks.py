@@ -9,10 +9,12 @@ from nodeagent.diagnose.checks import CHECKS
 
 FILE = Path(__file__).parents[1] / "docs" / "diagnose" / "README.md"
 INTRODUCTION = (
-    "A finding names its check, the cause and usually a command. The check's page adds why it "
-    "matters and what to watch out for; on a node, `nodeagent diagnose --explain ID` prints it. "
-    "`nodeagent diagnose --list` describes each check in a line.\n\n"
-    "The layers are in the order of cause and effect: a fault further up causes others below."
+    "Each finding of `diagnose` shows the name of its check, the cause, and usually a command that "
+    "fixes it. The check's page explains why the finding matters; on a node, `nodeagent diagnose "
+    "--explain ID` prints that page. `nodeagent diagnose --list` describes each check in one "
+    "line.\n\n"
+    "The layers are ordered from cause to effect: a fault in one layer can cause faults in the "
+    "layers listed after it."
 )
 SUBJECTS = {  # by layer
     "run": "Whether `diagnose` has what it needs",
@@ -20,10 +22,10 @@ SUBJECTS = {  # by layer
     "cloud-init": "Whether the user-data arrived and ran",
     "unit": "Whether systemd runs the node's services",
     "consul": "Consul on this node, then its cluster",
-    "engine": "The Docker Engine: `daemon.json`, its data, its socket, what containers need of it",
+    "engine": "The Docker Engine: `daemon.json`, its data, its socket, and its networking",
     "swarm": "This node's Swarm membership, overlay networks, and backups",
     "agent": "nodeagent itself",
-    "use": "Whether what the node is for still works",
+    "use": "Whether containers and services work",
 }
 
 

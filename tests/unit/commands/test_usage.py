@@ -234,13 +234,20 @@ ADDED_FLAGS = {
     "volumes-here": "--tidy",
 }
 #: Those that release 0.4.0 has added, all to commands that had none.
-NEWEST_FLAGS = {
+FLAGS_OF_0_4 = {
     "exec": "--node",
     "help": "--all",
     "reboot": "--plan --force --timeout --yes",
     "restore": "--at --from --node --as --keep --empty --machines --rehearse --file --servers "
     "--program --open --plan --yes --list --json --directory --ask",
     "wait-for-volumes": "--directory",
+}
+#: All flags of the commands to which release 0.5.0 has added some.
+FLAGS_OF_0_5 = {
+    "bootstrap": "--servers --program --open --restore --plan --destroyed --yes --machines",
+    "deploy": "--name --plan --timeout",
+    "move": "--plan --yes --directory --ask",
+    "uninstall": "--without --plan --yes --force --without-keys",
 }
 
 
@@ -261,7 +268,8 @@ def action_of(parser: Parser, typed: str) -> argparse.Action:
             (command, f"{RELEASED_FLAGS.get(command, '')} {added}")
             for command, added in ADDED_FLAGS.items()
         ),
-        *NEWEST_FLAGS.items(),
+        *FLAGS_OF_0_4.items(),
+        *FLAGS_OF_0_5.items(),
     ],
 )
 def test_released_flags_keep_their_abbreviations(
