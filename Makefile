@@ -91,7 +91,7 @@ lock: venv  ## write nodeagent/data/wheels.lock again, with the newest versions 
 	$(BIN)/python -m tools.lock_wheels
 
 golden: venv  ## write tests/golden/ again, from what the program says now; then read the diff
-	NODEAGENT_GOLDEN=write $(BIN)/pytest -q tests/unit
+	NODEAGENT_GOLDEN=write $(BIN)/pytest -q -m 'not full' -n auto --dist worksteal tests/unit
 
 clean:  ## remove what the other commands made, except the lab's cache
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache
