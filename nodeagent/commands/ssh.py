@@ -22,7 +22,7 @@ def add_to(commands: Any) -> None:
     about = "the node's name in machines.txt (default: a reachable server)"
     ssh.add_argument("node", nargs="?", metavar="NODE", help=about)
 
-    example = "nodeagent exec demo db -- pg_dump app > app.sql"
+    example = "nodeagent exec demo db -- pg_dump --username app > app.sql"
     exec_ = add_command(commands, "exec", run_exec, example=example)
     exec_.usage = "%(prog)s [-h] [--node NAME] CLUSTER SERVICE [-- COMMAND ...]"
     add_cluster_argument(exec_)

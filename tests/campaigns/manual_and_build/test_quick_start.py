@@ -1,6 +1,6 @@
 """The quick start at DigitalOcean typed twice or in the wrong order; Packer and Terraform.
 
-vms/test_quick_start_at_digitalocean.py follows the page from its first line to its last.
+virtual_machines/test_quick_start_at_digitalocean.py follows the whole page.
 """
 
 from __future__ import annotations
