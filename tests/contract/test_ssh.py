@@ -278,7 +278,9 @@ def test_keys_can_be_given_beforehand(owner: Owner, client: SshClient, file: str
     """As ssh-keyscan prints them. Who wants no other ones says so to ssh."""
     owner.configure("StrictHostKeyChecking yes")
     with owner.machine(new_key(owner.home, "host")):
-        with pytest.raises(HostError, match=r"No ED25519 host key is known .*demo/known_hosts can"):
+        with pytest.raises(
+            HostError, match=r"No ED25519 host key is known .*can add .*demo/known_hosts"
+        ):
             client.run(HERE, "id", timeout_s=30)
         scan = ["ssh-keyscan", "-p", str(owner.port), HERE]
         said = subprocess.run(scan, capture_output=True, check=True, timeout=30)
