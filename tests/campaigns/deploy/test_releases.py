@@ -129,7 +129,8 @@ def test_a_stack_of_dockers_client_stays_with_its_volume(owner):
     owner["server1"].sh("docker stack deploy -qd=false -c /root/old.yaml old", timeout_s=120)
     running_on = "docker service ps -f desired-state=running --format {{.Node}} old_a"
     node = owner["server1"].sh(running_on)
-    assert f"stays on {node}" in owner.laptop.must("nodeagent deploy demo old.yaml --name old")
+    # The servers may have recorded the volume's node already; otherwise `deploy` does.
+    assert "new volume" not in owner.laptop.must("nodeagent deploy demo old.yaml --name old")
     assert advice.labelled(owner["server1"], "old_files") == [node]
     assert owner["server1"].sh(running_on) == node
     assert "nodeagent.data.old_files==true" in owner["server1"].sh("docker service inspect old_a")
