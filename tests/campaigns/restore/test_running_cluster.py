@@ -77,7 +77,7 @@ def test_the_volumes_of_a_container_come_from_one_time(owner: Owner) -> None:
     site.back_up(owner)
     said = owner.laptop.must(f"{RESTORE} volume/site_database --at {early}")
     assert len(set(re.findall(r"site_\w+ is back, as it was on (.*? UTC)", said))) == 1
-    assert said.count("is back") == 2
+    assert said.count("is back,") == 2
     assert site.rows(worker) == "kept early"
 
 

@@ -127,7 +127,7 @@ def test_a_flipped_bit_is_found_by_the_daily_reading_and_never_restored(node: No
     pack.write_bytes(content)
     node.sh(f"echo second >{DATA}/word")
     failed = node.owner.laptop.type("nodeagent restore demo notes")
-    assert ("is back" in failed, failed.endswith("exit 0")) == (False, False)
+    assert ("is back," in failed, failed.endswith("exit 0")) == (False, False)
     assert node.sh(f"cat {DATA}/word; ls -d {DATA}*") == f"second\n{DATA}"
 
     days = next(day for day in range(1, PARTS + 1) if do_daily_work(node.machine)["damage"])
