@@ -116,7 +116,11 @@ def test_a_killed_backup_leaves_no_pause_and_no_copy(node: Node, phase: str) -> 
 
 @pytest.mark.parametrize(
     "phase",
-    ["before restore 1", "during restore 1", "after restore 1", "after sync 1", "after sync 2"],
+    [
+        *("before restore 1", "during restore 1", "after restore 1"),
+        # The download is complete; the data is set aside; its backup begins; the two are swapped.
+        *("after sync 1", "after sync 2", "after sync 3", "after sync 4"),
+    ],
 )
 def test_a_killed_restore_goes_on_and_no_task_sees_half_of_it(node: Node, phase: str) -> None:
     fill(node, "old")
@@ -129,7 +133,10 @@ def test_a_killed_restore_goes_on_and_no_task_sees_half_of_it(node: Node, phase:
     arm(node, phase)
     node.sh("systemd-run --collect --unit restoring nodeagent backup --restore-object volume/notes")
     wait_killed(node)
-    assert node.sh(f"cat {DATA}/file* | uniq") == ("old" if phase == "after sync 2" else "new")
+    if phase in ("after sync 2", "after sync 3"):  # the link keeps tasks from starting
+        assert cluster.inside(node.machine, DATA).is_symlink()
+    else:
+        assert node.sh(f"cat {DATA}/file* | uniq") == ("old" if phase == "after sync 4" else "new")
     node.sh("systemctl restart nodeagent")  # which saves the minute until its next attempt
 
     def has_ended() -> bool | Waiting:
