@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.json_records import dump
+from nodeagent.laptop.deploy.deploy import _Deployment
 from nodeagent.laptop.deploy.pins import Pins
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.stack_files import Text
@@ -87,6 +88,15 @@ def test_the_service_is_pinned_to_a_volume_that(case):
     assert pins.problems == []
     assert [each.name for each in pins.records.values()] == ([node] if node else [])
     assert [pin for _, pin in pins.constraints] == [PIN] * len(services)
+
+
+def test_the_plan_says_on_which_node_an_existing_volume_stays():
+    pins, cluster = plan(DB, runs_on="alder"), Mock()
+    pins.stack.files.dropped = []
+    request, swarm = Mock(is_plan=False), pins.locations.swarm
+    _Deployment(cluster, Mock(), request, pins.stack, Mock(), swarm)._say_plan(pins, [])
+    [volume] = pins.records
+    cluster.say.assert_any_call(f"The volume {volume} stays on alder.")
 
 
 def test_new_volumes_are_spread_unless_a_service_connects_them():
