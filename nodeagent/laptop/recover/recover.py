@@ -38,6 +38,7 @@ from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.recovery_records import (
+    ANSWER_TIMEOUT_S,
     MIN_SELF_CORRECTING_SERVERS,
     Action,
     RecoveryTask,
@@ -398,9 +399,9 @@ class Recovery:
         return Situation(self.cluster.directory, surveys, addresses, self.silent)
 
     def _ask(self, action: Action, machine: Target) -> Survey:
-        """Return a node's survey. The request is retried, because a daemon may be starting."""
+        """Return a node's survey. It is retried, because a daemon may be starting or slow."""
         clock = self.cluster.clock
-        for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
+        for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ANSWER_TIMEOUT_S):
             arguments = self._arguments(machine, RecoveryTask(action))
             answer = self.cluster.shell.call(
                 machine.ssh, TASK_SCRIPT, *arguments, timeout_s=SURVEY_TIMEOUT_S
@@ -411,6 +412,8 @@ class Recovery:
             if answer.exit_code == Exit.USAGE and machine not in self._releases:
                 self._send_release(machine)
                 return self._ask(action, machine)
+            if waited_s < POLL_S:
+                self.cluster.say(Progress.of(machine.name, f"try again: {failure_cause(answer)}"))
         hint = f"see {self.cluster.directory.command('diagnose')}"
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 

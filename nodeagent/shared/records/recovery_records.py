@@ -29,6 +29,10 @@ Action = Literal[
 ]
 # With at least this many servers, Consul corrects their Raft addresses once it has a leader.
 MIN_SELF_CORRECTING_SERVERS = 3
+# How long a request that Consul leaves unanswered is repeated. While Consul tries to send a changed
+# check to a lost leader, it also holds requests about itself (consul agent/local/state.go,
+# `SyncChanges`). With Consul 1.8.7, such requests timed out for about a minute after the loss.
+ANSWER_TIMEOUT_S = 120.0
 
 
 # The rule of `with_newest_log`, for an operator who recovers on the servers: without a quorum, a

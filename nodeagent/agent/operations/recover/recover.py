@@ -44,13 +44,17 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 from nodeagent.agent.steps import consul, node_spec
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.recovery_records import WHICH_SERVER_TO_RECOVER, laptop_command
+from nodeagent.shared.records.recovery_records import (
+    ANSWER_TIMEOUT_S,
+    WHICH_SERVER_TO_RECOVER,
+    laptop_command,
+)
 from nodeagent.spec.spec import NodeSpec
 
 Say = Callable[[str], None]  # shows a line to the operator
@@ -105,13 +109,27 @@ def evidence(state: RecoveryState) -> Iterator[str]:
         yield f"Swarm: {state.swarm.error or state.swarm.state}"
 
 
+def _observe_with_retries(
+    spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say
+) -> RecoveryState:
+    """Observe the cluster. Raises NoAnswer if a daemon is silent for `ANSWER_TIMEOUT_S`."""
+    for waited_s in polling.attempts(host.clock, interval_s=1, timeout_s=ANSWER_TIMEOUT_S):
+        try:
+            return observe(spec, host, request.copies_directory)
+        except NoAnswer as error:
+            last_error = error
+            if waited_s < 1:
+                say(f"trying again: {error}")
+    raise last_error
+
+
 def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> None:
     """Print the cluster's state and what `recover` would do, without changing anything.
 
     If the request lists no lost servers, all servers that do not answer are assumed to be lost.
     Raises RefusedError if `recover` would refuse.
     """
-    state = observe(spec, host, request.copies_directory)
+    state = _observe_with_retries(spec, host, request, say)
     for line in evidence(state):
         say(line)
     names_nobody = not request.gone and not request.rejoin

@@ -43,6 +43,7 @@ from nodeagent.machine.docker.engine import listen_address
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (
+    ANSWER_TIMEOUT_S,
     MIN_SELF_CORRECTING_SERVERS,
     Action,
     ConsulSurvey,
@@ -55,7 +56,6 @@ from nodeagent.spec.address import find_address, interface_with_address
 from nodeagent.spec.spec import NodeSpec
 
 START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
-ANSWER_TIMEOUT_S = 120.0
 
 
 @frozen_dataclass

@@ -29,6 +29,7 @@ from nodeagent.laptop.ssh import installer
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.model import Raft, RaftPeer
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.records.recovery_records import RecoveryTask
 from tests.unit.fakes import PKI, FakeClock, Machine, World, made_once, make_spec
 from tests.unit.laptop.cluster_model import Node, Service
@@ -251,6 +252,24 @@ def test_a_leader_that_has_not_noticed_the_loss_does_not_count(
     monkeypatch.setattr(site["server2"].engine, "_has_leader", lambda _: True)
     site.recover(is_plan=True)
     assert "The Swarm continues from server2, which has its newest log." in site.laptop.said
+
+
+def test_the_survey_outlasts_consuls_first_minute_without_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    site = two_of_three()
+    before, call = site.texts(), site.shell.call
+    timeout = RemoteResult(Exit.WAITING, "", f"nodeagent: {NoAnswer('ask', 'Consul', 10)}")
+    timeouts = iter([timeout] * int(60 / recover.POLL_S))
+
+    def call_slowly(machine: str, script: str, *arguments: str, **options: Any) -> RemoteResult:
+        answer = call(machine, script, *arguments, **options)
+        return next(timeouts, answer) if script == recover.TASK_SCRIPT else answer
+
+    monkeypatch.setattr(site.shell, "call", call_slowly)
+    site.follow_plan()
+    assert_recovered(site, before)
+    assert sum("no answer within 10 s" in line for line in site.laptop.said) == 1
 
 
 def test_a_task_begins_again_when_consul_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import HostError, NoAnswer, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_records
@@ -415,6 +415,22 @@ def test_a_preview_changes_nothing_and_names_the_servers_that_count_as_gone() ->
     assert lines[-1] == (
         "Nothing is done yet: sudo nodeagent recover --yes --gone server12 --gone server13"
     )
+
+
+def test_a_preview_outlasts_consuls_first_minute_without_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    survivor = cluster().machines["server11"]
+    usual, raft, lost_at = shown(survivor, asked()), survivor.consul.raft, survivor.clock.t
+
+    def slow_raft() -> object:
+        if survivor.clock.t < lost_at + 60:
+            raise NoAnswer("ask", "Consul", 10)
+        return raft()
+
+    monkeypatch.setattr(survivor.consul, "raft", slow_raft)
+    first, *others = shown(survivor, asked())
+    assert (first, others) == ("trying again: could not ask Consul: no answer within 10 s", usual)
 
 
 def test_the_agent_does_nothing_during_recover() -> None:
