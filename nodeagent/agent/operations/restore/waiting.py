@@ -136,7 +136,8 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
     if unfinished := [each for each in restores if each.is_unfinished]:
         raise RefusedError("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
     if restored.stopped:
-        say(one_line(f"Not running at the time of the backup: {', '.join(restored.stopped)}"))
+        names = ", ".join(sorted(restored.stopped))
+        say(one_line(f"Not running at the time of the backup: {names}"))
     until_up(host, restores, swarm.by_name.keys() - restored.stopped, directory, say)
 
 
