@@ -14,6 +14,16 @@ from pathlib import Path
 
 from nodeagent.core import paths
 
+_this_thread = threading.local()
+
+
+def interrupt_waits_on(event: threading.Event) -> None:
+    """Make this thread's waits raise KeyboardInterrupt once the event is set.
+
+    Python raises it only in the main thread, which then has to wait for the other threads.
+    """
+    _this_thread.interrupted = event
+
 
 class SystemClock:
     """The machine's clock; a wait ends early when another thread calls `wake`."""
@@ -31,6 +41,10 @@ class SystemClock:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - _machine_start_s()
 
     def wait(self, timeout_s: float) -> bool:
+        if interrupted := getattr(_this_thread, "interrupted", None):
+            if interrupted.wait(timeout_s):
+                raise KeyboardInterrupt
+            return False
         # A `wake` before this call also ends the wait, because its event has not been handled yet.
         is_woken = self._woken.wait(timeout_s)
         self._woken.clear()

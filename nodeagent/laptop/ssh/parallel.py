@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import TypeVar
 
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.machine.clock import interrupt_waits_on
 
 MAX_PARALLEL = 16  # machines
 HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
@@ -28,12 +30,24 @@ T = TypeVar("T")
 def in_parallel(action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
     """Call `action` for all machines in parallel; return the results in the targets' order.
 
-    After an error, the first MAX_PARALLEL calls are still made, even if a thread begins late.
+    After an error, the first MAX_PARALLEL calls are still made, even if a thread begins late. After
+    Ctrl-C, each call ends at its next wait.
     """
-    with futures.ThreadPoolExecutor(MAX_PARALLEL) as pool:
-        calls = [pool.submit(action, target) for target in targets]
+    interrupted = threading.Event()
+    pool = futures.ThreadPoolExecutor(
+        MAX_PARALLEL, initializer=interrupt_waits_on, initargs=(interrupted,)
+    )
+    calls: list[futures.Future[T]] = []
+    try:
+        calls += (pool.submit(action, target) for target in targets)
+        return [call.result() for call in calls]
+    except KeyboardInterrupt:
+        interrupted.set()
+        raise
+    finally:
+        for call in calls[MAX_PARALLEL:]:
+            call.cancel()
         try:
-            return [call.result() for call in calls]
+            pool.shutdown()  # after an error, Ctrl-C may come while the other calls go on
         finally:
-            for call in calls[MAX_PARALLEL:]:
-                call.cancel()
+            interrupted.set()

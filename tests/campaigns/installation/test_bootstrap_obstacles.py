@@ -108,10 +108,10 @@ def test_a_wrong_address_is_named_with_the_words_of_ssh(laptop: Laptop, machines
     nobodys = BOOTSTRAP.replace(right, "10.10.0.99")
     assert "No route to host" in typed(laptop, f"{nobodys} --plan", Exit.WAITING)
     with ThreadPoolExecutor(1) as pool:
-        interrupted = pool.submit(typed, laptop, f"sh -c 'echo $$ >pid; exec {nobodys}'", 143)
+        interrupted = pool.submit(typed, laptop, f"sh -c 'echo $$ >pid; exec {nobodys}'", 130)
         wait_said(laptop, "No route to host (if that login is wrong, press Ctrl-C")
         laptop.must("kill $(cat pid)")
-        interrupted.result()
+        interrupted.result(timeout=60)  # it would wait ten minutes for the login
     assert_unchanged(machines)
 
 
@@ -172,7 +172,7 @@ def test_a_failed_installation_holds_up_no_other(laptop: Laptop, machines: Machi
     server.write(SOURCES, f"deb [trusted=yes] http://{GATEWAY}:9/debian ./\n")
     with ThreadPoolExecutor(1) as pool:
         failed = pool.submit(typed, laptop, BOOTSTRAP, Exit.WAITING)
-        wait_said(laptop, f"is retrying after: E: Failed to fetch http://{GATEWAY}:9/debian")
+        wait_said(laptop, f"apt tries again after: E: Failed to fetch http://{GATEWAY}:9/debian")
         server.write(SOURCES, repositories.nftables_source(laptop.lab))
         said = failed.result()
     assert re.search(r"its installation has failed: could not install docker.io: E: ", said)

@@ -53,7 +53,7 @@ STEPS = 7  # of one sequence, before the cluster is repaired
 class _InTurn(Executor):
     """Takes the place of ThreadPoolExecutor, so that a seed always plays the same."""
 
-    def __init__(self, _max_workers: int = 0) -> None:
+    def __init__(self, _max_workers: int = 0, **_options: Any) -> None:
         pass
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -269,7 +269,11 @@ class Sequencer:
         first, second = self._listed(copy), self._listed(copy)
         logins = {first: second, second: first}
         if first == second or self.random.random() < 0.4:
-            logins = {first: f"other-{first}"} if f"other-{first}" in self.shell.strangers else {}
+            # A copy without keys or fingerprints trusts the first server that it reaches.
+            can_tell = any(map(copy.laptop.read, ("secrets.json", "fingerprints")))
+            can_tell |= sum(self.model.nodes[name].is_up for name in self._names(copy)) > 1
+            has_stranger = can_tell and f"other-{first}" in self.shell.strangers
+            logins = {first: f"other-{first}"} if has_stranger else {}
         directory.write_machines(
             [replace(each, ssh=logins.get(each.name, each.name)) for each in directory.machines()]
         )
@@ -303,8 +307,11 @@ class Sequencer:
         for _ in range(10):  # the update ends
             self.update.tick()
             self.model.tick()
+        for node in self.model.members:  # the owner's drain would keep its pinned services down
+            self.model.undrain(node, "owner")
         copy = max(self.copies, key=_serial)
         self._pin(copy)
+        self._start_pending_tasks()
         laptop = copy.laptop
         laptop.directory.files.write(Path("demo/secrets.json"), keys_of("demo"), 0o600)
         content = dict(laptop.directory.cluster_yaml().content or {})
@@ -331,6 +338,13 @@ class Sequencer:
         if self.last_exit_code or unfinished:
             self.model.harms.append(f"stuck: {unfinished}, {said}")
 
+    def _start_pending_tasks(self) -> None:
+        """Start the tasks that had no other node when theirs was removed, as the Swarm would."""
+        names = [node.hostname for node in self.model.members]
+        for service in self.model.services:
+            if service.node not in names and not service.is_pinned:
+                service.node = names[0]
+
     # -- running a command
 
     def _type(self, copy: _Copy, verb: str, *words: str, is_calm: bool = False) -> str:
@@ -345,7 +359,7 @@ class Sequencer:
         self.model.may_lose_data = "--force" in words
         if "--force" in words:  # the owner gives up a node that an earlier command has left out
             self.model.out_of_service -= {
-                n.hostname for n in self.model.members if n.drained_by == "push"
+                n.hostname for n in self.model.nodes.values() if n.drained_by == "push"
             }
         self.running.append(command)
         try:
