@@ -14,7 +14,7 @@ from functools import partial
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.progress import Done
+from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, lost_node, volumes
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.machines.machine_list import Target
@@ -33,7 +33,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import keys_of
 
-# For a node that is not listed. After a restore, its checks keep passing for half a minute.
+# After a restore, a node's checks keep passing for half a minute.
 REMOVAL_TIMEOUT_S = 180.0
 
 
@@ -111,14 +111,19 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         key = keys_of(cluster.directory.cluster_name()).leaving(lost.name)
         lock.confirm()
         run_command(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
+    _wait_until_removed(cluster, lost.name)
+
+
+def _wait_until_removed(cluster: RemoteCluster, name: str) -> None:
+    """Wait until the Swarm no longer lists the node; the servers revoke its tokens at that time."""
     for _ in polling.attempts(
         cluster.clock, interval_s=lost_node.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
     ):
-        lost = lost_node.ask_about_lost_node(cluster, lost.name)
+        lost = lost_node.ask_about_lost_node(cluster, name)
         if lost.has_quorum and not lost.entries:
             return
     hint = f"see {cluster.directory.command('diagnose')}"
-    raise HostError("remove", lost.name, "the servers have not removed it yet", hint)
+    raise HostError("remove", name, "the servers have not removed it yet", hint)
 
 
 def _check_answers(
@@ -250,6 +255,9 @@ class _Removal:
             )
         if self.request.is_destroyed:
             self._forget_host_key()
+        else:  # a new machine that takes its name before that is never admitted
+            cluster.say(Progress.of(self.machine.name, "wait for the servers to remove it"))
+            _wait_until_removed(cluster, self.machine.name)
         if self.machine not in self.states or not self.states[self.machine].is_node:
             self._maintenance.forget(short_hostname(self.machine.name))
         cluster.directory.write_machines(remaining)

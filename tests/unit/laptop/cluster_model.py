@@ -223,6 +223,8 @@ class ClusterModel:
     consul: ConsulStore = field(default_factory=ConsulStore)
     out_of_service: set[str] = field(default_factory=set)  # on purpose, and not by the owner
     boot_ticks: int = 0
+    removal_delay: int = 0  # for how many listings the Swarm still has a node that has left
+    departed: list[dict[str, Any]] = field(default_factory=list)  # its entry, for each of them
 
     @property
     def members(self) -> list[Node]:
@@ -273,11 +275,11 @@ class ClusterModel:
 
     def tick(self) -> None:
         """Let a moment pass, in which machines boot, and agents restart their Engines."""
-        for node in self.members:
+        for node in self.nodes.values():
             if node.booting_for:
                 node.booting_for -= 1
                 node.is_up = not node.booting_for
-            if node.is_restart_due and node.is_up and self._may_restart(node):
+            if node.is_restart_due and node.is_member and node.is_up and self._may_restart(node):
                 self.restart_engine(node)
 
     def _may_restart(self, node: Node) -> bool:
@@ -323,6 +325,7 @@ class ClusterModel:
     def leave(self, node: Node) -> None:
         if node.is_member:
             self._take_out(node)
+            self.departed += [node.swarm_node()] * self.removal_delay
         self.out_of_service.discard(node.hostname)
         self.end_tasks(node)
         had_quorum = self._quorums()
@@ -371,7 +374,8 @@ class ClusterModel:
                 | {"Status": {"State": state, "Err": "" if state == "running" else "no node"}}
             )
         services = [service.api_entry() for service in self.services]
-        nodes = [node.swarm_node() for node in self.members]
+        nodes = [node.swarm_node() for node in self.members] + self.departed[:1]
+        del self.departed[:1]
         return {"nodes": nodes, "services": services, "tasks": tasks, "now": 1000}
 
     def cluster_status(self) -> str:

@@ -205,6 +205,17 @@ def test_the_host_key_of_a_node_that_the_cluster_still_sees_is_kept(laptop: Lapt
     assert laptop.shell.forgotten_keys == []
 
 
+def test_a_node_is_reported_as_removed_once_its_name_is_free(laptop: Laptop) -> None:
+    laptop.model.removal_delay = 20
+    assert "elm is removed." in typed("remove elm")
+    assert laptop.model.departed == []
+
+
+def test_remove_fails_if_the_servers_keep_the_node(laptop: Laptop) -> None:
+    laptop.model.removal_delay = 1000
+    assert "the servers have not removed it yet" in typed("remove elm", Exit.WAITING)
+
+
 def test_a_node_that_only_the_swarm_has_is_removed_once_it_is_down(laptop: Laptop) -> None:
     laptop.directory.write_machines(laptop.directory.machines()[:3])
     assert "has no fir" in typed("remove fir --destroyed", Exit.USAGE)
