@@ -49,14 +49,14 @@ class StorageReport:
 
 def check(
     cluster: RemoteCluster, planned: Sequence[tuple[Target, Disruption]], *, is_forced: bool
-) -> None:
+) -> bool:
     """Raise RefusedError, with the fix, if one of these disruptions must not happen now.
 
-    Each disruption is judged on its own, so call this again before each one. Raises HostError if no
-    server answers.
+    Each disruption is judged on its own, so call this again before each one. Returns False if the
+    services could not be checked, because no manager answers. Raises HostError if no server does.
     """
     if not planned:
-        return
+        return True
     report = ask_servers(cluster, cluster.servers)
     listing = report.listing
     services, tasks, nodes = listing.services, listing.tasks, listing.nodes
@@ -77,6 +77,7 @@ def check(
     )
     named = [(names[machine], each) for machine, each in planned]
     _refuse(view, named, str(cluster.directory.path), is_forced=is_forced)
+    return bool(nodes)
 
 
 def _refuse(

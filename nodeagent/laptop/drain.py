@@ -6,6 +6,8 @@ import re
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
 from nodeagent.laptop.status import ClusterStatus, find_server
 from nodeagent.machine.model import short_hostname
@@ -29,7 +31,7 @@ def drain_node(
     server, state = find_server(cluster)
     listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
     if listed and not (is_back or is_forced):  # a server of an earlier release would not check
-        disruption.check(cluster, [(listed[0], "drain")], is_forced=False)
+        _check_data(cluster, server, listed[0])
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:
         options.append("--force")
@@ -39,6 +41,18 @@ def drain_node(
     return follow_command(
         cluster, server, *words, reword=lambda line: line.replace(ON_SERVER, here)
     )
+
+
+def _check_data(cluster: RemoteCluster, server: Target, machine: Target) -> None:
+    """Raise RefusedError if a service would leave its data behind, or if that is unknown."""
+    if disruption.check(cluster, [(machine, "drain")], is_forced=False):
+        return
+    state = node_state.answered(node_state.read_states(cluster, [server])).get(server)
+    if state is None or not state.is_classic:  # a server of a classic Swarm gives its own reason
+        raise RefusedError(
+            f"{machine.name} was not drained, because no manager of the Swarm can say which "
+            f"services have data on it: see {cluster.directory.command('diagnose')}"
+        )
 
 
 def _node_name(

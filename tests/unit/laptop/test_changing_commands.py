@@ -336,3 +336,12 @@ def test_no_printed_command_has_the_directory_unquoted():
     for file in Path(cli.__file__).parent.glob("laptop/**/*.py"):
         strings = (n for n in ast.walk(ast.parse(file.read_text())) if isinstance(n, ast.JoinedStr))
         assert [text for text in map(ast.unparse, strings) if unquoted.search(text)] == [], file
+
+
+def test_drain_refuses_while_no_manager_lists_the_services(monkeypatch):
+    """A server of an earlier release would drain as soon as the quorum is back, without a check."""
+    terminal = Terminal("drain", monkeypatch)
+    monkeypatch.setattr(terminal.laptop.model, "swarm_listing", lambda *_: {})
+    exit_code, said = terminal.type("nodeagent drain demo alder")
+    assert (exit_code, terminal.laptop["alder"].drained_by) == (3, "")
+    assert "no manager of the Swarm can say which services have data on it" in said

@@ -40,6 +40,8 @@ from tests.unit.laptop.answering_machines import (
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[str]
 DONE = RemoteResult(0, "done\n", "")
+USABLE = {"Spec": {"Role": "worker", "Availability": "active"}, "Status": {"State": "ready"}}
+SWARM_NODES = [{"ID": name, "Description": {"Hostname": name}, **USABLE} for name in ADDRESSES]
 NO_CONSUL = printed({"sentence": "Consul is down", "nodes": [], "services": []}, Exit.WAITING)
 BACKUP = backup_names.file_name("demo", 1.7e9, hashlib.sha256(b"content").hexdigest())
 BACKUP_PATH = str(paths.BACKUPS / BACKUP)
@@ -170,6 +172,7 @@ def test_an_unclear_answer_is_no_crash(
 def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machines) -> None:
     machines.off = {"server1"}
     machines.answers[STATUS] = cluster_status(server1="missing", server2="paused")
+    machines.swarm = {"nodes": SWARM_NODES}
     machines.answers[sent] = DONE
     machines.answers["backup --json"] = backup_list()
     assert main(typed.split()) == Exit.OK
@@ -189,12 +192,11 @@ def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machi
 def test_data_on_a_node_stops_a_command_here_whichever_release_the_servers_have(
     typed: str, sent: str, machines: Machines, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    usable = {"Spec": {"Role": "worker", "Availability": "active"}, "Status": {"State": "ready"}}
     template = {"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": "data"}]}}
     spec = {"Name": "db", "Mode": {"Replicated": {}}, "TaskTemplate": template}
     task = {"ServiceID": "1", "NodeID": "worker1", "DesiredState": "running"}
     machines.swarm = {
-        "nodes": [{"ID": name, "Description": {"Hostname": name}, **usable} for name in ADDRESSES],
+        "nodes": SWARM_NODES,
         "services": [{"ID": "1", "Version": {"Index": 1}, "Spec": spec}],
         "tasks": [{**task, "Status": {"State": "running"}}],
     }
@@ -299,6 +301,7 @@ def test_drain_uses_the_host_name_and_advises_for_this_computer(
     machines.answers[STATUS] = RemoteResult(
         0, cluster_status().output.replace("worker1", "web-1"), ""
     )
+    machines.swarm = {"nodes": SWARM_NODES}
     advice = "correct that; or: sudo nodeagent drain --force web-1\n"
     machines.answers["drain --timeout=300 web-1"] = RemoteResult(Exit.BLOCKED, advice, "")
     assert main(["drain", "demo", "worker1"]) == Exit.BLOCKED
