@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -43,7 +44,7 @@ PLACEMENTS = {
 
 
 @pytest.fixture(scope="module")
-def machines(lab: Lab) -> list[Machine]:
+def machines(lab: Lab) -> Iterator[list[Machine]]:
     made = [
         lab.machine(f"m{number}", address=f"10.10.0.{11 + number}")
         for number in range(len(HOSTNAMES))
@@ -62,7 +63,9 @@ def machines(lab: Lab) -> list[Machine]:
         machine.sh(f"docker swarm join --token {token} 10.10.0.11")
     wait_until(lambda: all(node.name for node in nodes(made[0])), 60, "all nodes to report")
     made[0].sh(f"docker node update --label-add Zone=A {HOSTNAMES[1]}")
-    return made
+    yield made
+    for machine in made:
+        machine.destroy()
 
 
 def api(machine: Machine, path: str) -> Any:

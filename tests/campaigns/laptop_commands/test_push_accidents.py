@@ -77,7 +77,7 @@ class Site:
             try:
                 yield running
             finally:
-                self.laptop.must("kill -CONT $(cat pid)")
+                self.laptop.type("kill -CONT $(cat pid)")  # a test may have killed it
 
     def start_database(self, name: str) -> None:
         """Run one task on the worker, without a constraint, and with a file in its volume."""
@@ -178,10 +178,16 @@ def test_no_node_stays_drained_after_ctrl_c(site: Site) -> None:
     said = interrupted.result()
     assert said.endswith("exit 130")
     assert "Not done: worker-p1" in said
-    advice = "worker-p1: is drained by a command that has not finished; this ends the drain: "
-    assert f"{advice}nodeagent push demo\n" in said
+    assert not site.is_worker_drained, said
+    site.wait_task("shop", site.worker)
+
+
+def test_the_next_command_ends_the_drain_of_a_killed_push(site: Site) -> None:
+    with site.push_that_has_drained():
+        site.laptop.must("kill -KILL -- -$(cat pid)")
     assert site.is_worker_drained
-    assert advice in site.laptop.must("nodeagent push demo --plan")
+    advice = "worker-p1: is drained by a command that has not finished; this ends the drain: "
+    assert f"{advice}nodeagent push demo\n" in site.laptop.must("nodeagent push demo --plan")
     site.laptop.must(f"nodeagent add demo worker-p1 {LOGINS['worker-p1']} --open")
     assert not site.is_worker_drained
     site.wait_task("shop", site.worker)
@@ -197,6 +203,7 @@ def test_force_goes_on_in_spite_of_data(site: Site) -> None:
     site.server.sh("docker service rm cache")
     site.start_database("queue")
     assert site.refused("nodeagent remove demo worker-p1").endswith("add --force.")
-    site.laptop.must("nodeagent remove demo worker-p1 --force")
+    said = site.refused("nodeagent remove demo worker-p1 --force")  # shop is pinned to that node
+    assert "worker-p1 is removed, but these services are not up:\n  shop: " in said
     site.wait_task("queue", site.server)
     assert site.worker.sh(f"cat {ROWS.format('queue')}") == "mine"

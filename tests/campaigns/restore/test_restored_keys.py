@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 import pytest
 
@@ -13,6 +14,15 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.restored_swarm import SLEEPER, Manager, boot, until_it_works
 
 ROTATION_S = 20  # in place of 12 hours
+
+
+@pytest.fixture(autouse=True)
+def _destroy_machines(lab: Lab) -> Iterator[None]:
+    """The next file in this lab needs their addresses."""
+    yield
+    for name, machine in lab.machines().items():
+        if name in ("one", "two", "new"):
+            machine.destroy()
 
 
 def rotate_keys_sooner(machine: Machine) -> None:

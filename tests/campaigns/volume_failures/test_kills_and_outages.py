@@ -163,7 +163,7 @@ def assert_problem(node: Node, problem: str) -> None:
 
 def assert_mended(node: Node) -> None:
     assert node.back_up("notes")["consistency"] == "consistent"
-    assert node.sh(DIAGNOSE).startswith("OK")
+    wait_said(node.machine, DIAGNOSE, "OK ")  # once the agent has published the report
 
 
 def test_a_repository_that_is_away_full_or_locked_is_named(node: Node) -> None:
@@ -216,7 +216,9 @@ def test_without_room_a_backup_says_so_and_a_restore_changes_nothing(node: Node)
         wait_said(node.machine, DIAGNOSE, "has no new backup that is consistent")
     finally:
         node.sh(f"umount {COPIES}")
-    assert "NOT" not in node.restore("notes")
+    said = " ".join(node.restore("notes").split())
+    assert said.count("NOT") == 1  # the backup that is offered, and not the one that is restored
+    assert "NOT consistent instead, which is newer" in said
     assert node.sh(f"cat {DATA}/file* | uniq") == "old"
 
     node.sh("docker service scale --detach notes=0")

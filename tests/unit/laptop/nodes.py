@@ -317,6 +317,8 @@ class Shell:
         return 0
 
     def _drain(self, node: Node, *, is_forced: bool) -> int:
+        if not (node.drained_by or self.model.has_quorum("consul")):
+            return Exit.WAITING  # the script cannot read the node's request
         if node.refuses_drain:
             node.drained_by = node.drained_by or "push"
             return Exit.BLOCKED

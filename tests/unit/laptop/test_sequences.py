@@ -55,8 +55,20 @@ UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "quorum": ("quorum", {"shared.disruption._quorums_of": lambda *_: {}}),
     "keys": ("last key", {"laptop.directory.renewal.save_before_reset": lambda *_: []}),
     "identity": ("wrong machine", {"laptop.ssh.shell.CheckedShell._check": nothing}),
-    "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
-    "undrain": ("drained", {"laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
+    "message": (
+        "drained",
+        {
+            "laptop.ssh.node_state.describe_drained": nothing,
+            "laptop.maintenance.Maintenance._report_kept_lock": nothing,
+        },
+    ),
+    "undrain": (
+        "drained",
+        {
+            "laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN,
+            "laptop.maintenance.UNDRAIN_SCRIPT": ":",
+        },
+    ),
     "maintenance": ("two out", {"laptop.maintenance.Maintenance._has_to_wait": nothing}),
     "earlier-update": ("two out", {"laptop.maintenance.Maintenance._acquire": lambda *_: True}),
     "serial": ("undone", {"laptop.push.serial.refuse_outdated_copy": nothing}),
