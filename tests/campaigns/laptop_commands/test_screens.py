@@ -289,5 +289,5 @@ def test_a_blocked_bootstrap_names_the_file_to_edit(site: Site) -> None:
     assert "edit shop/cluster.yaml and run this again" in screen.words
     written = (site.laptop.home / "shop/cluster.yaml").read_text("utf-8")
     site.write("shop/cluster.yaml", written.replace(mistake, ""))
-    assert "will start over" in site.type(bootstrap).words
+    assert "will start over" in site.type(bootstrap, answer="y").words
     site.type("nodeagent status shop --wait --timeout 60")
