@@ -262,6 +262,7 @@ STOPPED_CONTAINERS_CHECKED = RUN / "stranded-seen"
 
 MANAGER_MISMATCH = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul disagree
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
+CONSUL_DENIAL = RUN / "consul-denial"  # a worker's Consul denies a token that the servers accept
 STALE_NODE_STATUS = RUN / "unheard"  # the Swarm wrongly lists nodes as down, or under other names
 MTU_MISMATCH = RUN / "mtu-doubt"  # the interface's MTU differs from OWN_MTU
 HOSTNAME_MISMATCH = RUN / "misnamed"  # the Swarm has another name for this node

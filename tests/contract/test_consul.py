@@ -874,6 +874,7 @@ def denied(call: Callable[[], object]) -> bool:
 def test_the_token_that_is_shown_is_known(rig: Rig) -> None:
     assert rig.agent.knows_token()
     assert rig.other.knows_token()
+    assert not rig.other.denies_token()
 
 
 def test_a_token_that_nobody_made_is_not_known_and_allows_nothing(rig: Rig) -> None:
@@ -934,6 +935,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
         assert rig.other.tokens()[accessor] == replace(token, secret=None)
     agent = rig.showing(secret)
     assert agent.knows_token()
+    assert agent.denies_token()  # the policy has no rule for the agent
     assert denied(agent.tokens)
     more = replace(token, policies=tuple(sorted((policy.name, acls.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
@@ -1282,6 +1284,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "reload": lambda a: a.reload(),
         "raft": lambda a: a.raft(),
         "knows_token": lambda a: a.knows_token(),
+        "denies_token": lambda a: a.denies_token(),
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),

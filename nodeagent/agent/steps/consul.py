@@ -581,6 +581,13 @@ def skips_too_many_versions(
 # -- Hangs and outdated keys
 
 
+def restart_consul(spec: NodeSpec, reason: str) -> Change:
+    """Return the change that restarts this node's Consul, in its container or its unit."""
+    if spec.consul.runtime == "container":
+        return RestartContainer(CONTAINER, reason)
+    return RestartUnit(paths.CONSUL_UNIT, reason)
+
+
 def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
     minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
@@ -592,14 +599,11 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
         awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
         grace_s = OUTDATED_KEYS_GRACE_S
     is_ours = state.unit.is_active
-    restart: Change
+    restart = restart_consul(spec, reason)
     if state.hang == SYSTEM_ENGINE:
         restart = RestartUnit(paths.SYSTEM_ENGINE_UNIT, reason)
-    elif spec.consul.runtime != "container":
-        restart = RestartUnit(paths.CONSUL_UNIT, reason)
-    else:
+    elif spec.consul.runtime == "container":
         is_ours = is_running(state.container)
-        restart = RestartContainer(CONTAINER, reason)
     if not is_ours:
         return wait(f"an answer from what listens on {port_numbers.CONSUL_HTTP}")
     return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)

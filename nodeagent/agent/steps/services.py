@@ -14,8 +14,10 @@ from dataclasses import replace
 
 from nodeagent import __build__, __version__
 from nodeagent.agent.converge.cluster_changes import DeregisterService, RegisterService
+from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import mtu, swarm_mode
+from nodeagent.agent.steps.consul import restart_consul
 from nodeagent.agent.steps.deferred import ADOPTED_META_KEY
 from nodeagent.agent.steps.secrets import TokensFile
 from nodeagent.core import json_records, paths, port_numbers
@@ -39,6 +41,10 @@ from nodeagent.spec.spec import NodeSpec
 
 TTL_CHECKED_SERVICES = (NODE_SERVICE, ENGINE_SERVICE)  # the agent updates their TTL checks
 CHECK_TTL_S = 90  # updates come about every 30 s, so only three missed updates fail the check
+# If a worker's Consul loses the servers just before it fetches a token's policies, it caches that
+# they do not exist, and only a restart clears that (consul agent/consul/acl.go,
+# `collectPoliciesForIdentity`). Other cached denials expire after 30 s.
+DENIAL_GRACE_S = 60.0
 
 
 @frozen_dataclass
@@ -56,6 +62,8 @@ class ServicesState:
     recorded_mtu: str = ""  # the cluster's, in Consul
     cached_mtu: str | None = None  # the copy of it on this disk
     is_adopted: bool = False
+    is_denied: bool = False  # by this worker's Consul, although the servers accept the token
+    denial_grace: GracePeriod = GracePeriod(paths.CONSUL_DENIAL)
 
 
 def observe(spec: NodeSpec, host: Host) -> ServicesState:
@@ -70,10 +78,13 @@ def observe(spec: NodeSpec, host: Host) -> ServicesState:
     if spec.is_server and "nodeagent" in spec.updates.packages:
         release_digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
     mtu_key = KvKeys(spec.key_prefix).mtu
+    registered = host.consul.services()
+    # Consul lists no services to a token that it denies, so a healthy node is spared the request.
+    may_be_denied = spec.is_secured and not spec.is_server and not registered
     return ServicesState(
         address=address,
         engine=engine,
-        registered=host.consul.services(),
+        registered=registered,
         is_classic=is_classic,
         manager=manager,
         token_digest=node_token_digest(host.files),
@@ -82,6 +93,8 @@ def observe(spec: NodeSpec, host: Host) -> ServicesState:
         recorded_mtu=readable_entries(spec, host).get(mtu_key, ABSENT).value,
         cached_mtu=host.files.read(paths.CLUSTER_MTU),
         is_adopted=Adoption.is_adopted_engine(host.files, engine),
+        is_denied=may_be_denied and host.consul.denies_token(),
+        denial_grace=GracePeriod.observe(host, paths.CONSUL_DENIAL),
     )
 
 
@@ -99,6 +112,16 @@ def node_token_digest(files: Files) -> str:
 
 def diff(spec: NodeSpec, state: ServicesState) -> Plan:
     """Register what is missing or has changed, and deregister what this node no longer offers."""
+    if state.is_denied:
+        return state.denial_grace.act_after(
+            DENIAL_GRACE_S,
+            fault="",
+            awaited="Consul to accept this node's token, or else to be restarted after "
+            f"{DENIAL_GRACE_S:.0f} seconds",
+            remedy=restart_consul(spec, "it denies a token that the servers accept"),
+        )
+    if state.denial_grace.is_started:
+        return change(state.denial_grace.clear())
     if state.engine is None:
         return wait("docker.service to answer on its socket")
     if state.is_classic and spec.is_server and state.manager is None:

@@ -506,6 +506,16 @@ class LocalConsul:
                 return False
             raise
 
+    def denies_token(self) -> bool:
+        try:
+            with self._call("ask") as client:
+                client.agent.self()
+        except HostError as error:
+            if error_status(error.__cause__) == http.client.FORBIDDEN:
+                return True
+            raise
+        return False
+
     def policies(self) -> Mapping[str, str]:
         with self._call("list the ACL policies of") as client:
             policies = client.acl.policy.list()

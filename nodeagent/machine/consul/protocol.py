@@ -221,6 +221,12 @@ class ConsulAgent(Protocol):
         None while a new cluster's first leader is still creating its tokens.
         """
 
+    def denies_token(self) -> bool:
+        """Whether the local agent refuses to let this node's token read the agent's own state.
+
+        The agent decides this from its cache of policies, while the servers decide `knows_token`.
+        """
+
     def policies(self) -> Mapping[str, str]:
         """Return the `Policy.digest` of each policy that this program created, by policy name."""
 

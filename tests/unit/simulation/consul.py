@@ -79,6 +79,7 @@ class FakeConsul:
         self.is_server = machine.given_spec.is_server  # as of its last start
         self.unmet: set[str] = set()  # who was off when it started, and is not in its gossip
         self.unknown_since: dict[str, float] = {}  # when a worker's agent cached "ACL not found"
+        self.has_lost_policies = False  # it has cached that its token's policies do not exist
 
     # The process: its start, and the files that it reads.
 
@@ -86,6 +87,7 @@ class FakeConsul:
         """Start as its configuration says, with the services and the node id on its disk."""
         config = json.loads(self.machine.files.texts.get(paths.CONSUL_CONFIG, "{}"))
         self.is_server = config.get("server", self.machine.given_spec.is_server)
+        self.has_lost_policies = False
         machines = self.world.machines.values()
         self.unmet = {machine.name for machine in machines if not machine.consul_is_up}
         ids_on_disk = self.machine.files.names(_SERVICES)
@@ -183,6 +185,10 @@ class FakeConsul:
             return None
         return self.rules_of(self.token_in_file("token"))
 
+    def _cached_rules(self) -> Rules | None:
+        """Return what the program's own token allows in requests that the agent itself decides."""
+        return () if self.has_lost_policies else self._own_rules()
+
     def _require_running(self) -> None:
         if not self.machine.consul_is_up:
             raise HostError("ask", "Consul", "connection refused")
@@ -218,6 +224,11 @@ class FakeConsul:
                 raise
             return False
         return True
+
+    def denies_token(self) -> bool:
+        if not self.knows_token():
+            return True
+        return not is_allowed(self._cached_rules(), f"agent:{self.machine.name}", "read")
 
     def policies(self) -> Mapping[str, str]:
         self._require_management()
@@ -465,7 +476,7 @@ class FakeConsul:
         return self.machine.engine_is_up
 
     def services(self) -> Mapping[str, Service]:
-        rules = self._own_rules()
+        rules = self._cached_rules()
         return {
             service_id: service
             for service_id, service in self.registered.items()
@@ -473,7 +484,8 @@ class FakeConsul:
         }
 
     def register(self, service: Service) -> None:
-        self._require(f"service:{service.name}", "write")
+        if not is_allowed(self._cached_rules(), f"service:{service.name}", "write"):
+            raise HostError("ask", "Consul", "403 Permission denied")
         self.registered[service.id] = service  # the state of its check stays as it was
         text = json.dumps({"Service": {"Meta": dict(service.meta)}})
         self.machine.files.write(_SERVICES / service.id, text, 0o600)

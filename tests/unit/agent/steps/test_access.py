@@ -736,6 +736,19 @@ def test_a_second_machine_of_a_name_is_refused_and_the_first_goes_on() -> None:
     assert first.consul.knows_token()
 
 
+@pytest.mark.parametrize(("denied_s", "restarts"), [(35, 0), (3600, 1)])
+def test_a_consul_that_keeps_denying_a_valid_token_is_restarted(denied_s: int, restarts: int):
+    worker = cluster().machines["worker21"]
+    lives, began = worker.consul_lives, worker.clock.t
+    worker.consul.has_lost_policies = True
+    while not cycle(worker).is_ready:
+        worker.clock.t += 5
+        worker.consul.has_lost_policies &= worker.clock.t < began + denied_s
+        assert worker.clock.t < began + 120
+    assert worker.consul_lives == lives + restarts
+    assert not worker.files.exists(paths.CONSUL_DENIAL)
+
+
 Attack = Callable[[World], object]
 
 
