@@ -874,7 +874,6 @@ def denied(call: Callable[[], object]) -> bool:
 def test_the_token_that_is_shown_is_known(rig: Rig) -> None:
     assert rig.agent.knows_token()
     assert rig.other.knows_token()
-    assert not rig.other.denies_token()
 
 
 def test_a_token_that_nobody_made_is_not_known_and_allows_nothing(rig: Rig) -> None:
@@ -889,6 +888,7 @@ def test_a_request_without_a_token_is_anonymous(rig: Rig, prefix: str) -> None:
     nobody = rig.showing(Secret(""))
     assert rig.agent.transact(Op("set", f"{prefix}a", "1"))
     assert not nobody.knows_token()
+    assert nobody.denies_token()
     assert denied(nobody.self)
     assert denied(lambda: nobody.transact(Op("set", f"{prefix}a", "2")))
     assert denied(nobody.reload)
@@ -935,7 +935,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
         assert rig.other.tokens()[accessor] == replace(token, secret=None)
     agent = rig.showing(secret)
     assert agent.knows_token()
-    assert agent.denies_token()  # the policy has no rule for the agent
+    assert not agent.denies_token()
     assert denied(agent.tokens)
     more = replace(token, policies=tuple(sorted((policy.name, acls.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
