@@ -261,17 +261,17 @@ def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None
     """Do what `nodeagent restore` does, without asking."""
     from nodeagent.agent.operations.restore.restore import RestoreOperation
     from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
-    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups import restore_advice
     from nodeagent.shared.backups.choice import Selection
 
     selection = Selection.parse(arguments.at, filter(None, [arguments.source]))
     job = local_backup_job()
-    directory = holds.directory_name(job.spec)
+    directory = restore_advice.directory_name(job.spec)
     request = RestoreRequest(kind, name, directory, selection, arguments.node.lower())
     if kind == "service" and any(each.name == name for each in job.host.engine.swarm_services()):
         raise RefusedError(
             f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
-            f"restore its volumes, run: {holds.command(directory, name)}"
+            f"restore its volumes, run: {restore_advice.command(directory, name)}"
         )
     given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
     RestoreOperation(job.spec, job.host, job.tools, request, say, given_backup=given).run()

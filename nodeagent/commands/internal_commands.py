@@ -238,10 +238,10 @@ def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.operations.restore import waiting
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.commands.messages import say
-    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups import restore_advice
 
     local = local_backup_job()
-    directory = arguments.directory or holds.directory_name(local.spec)
+    directory = arguments.directory or restore_advice.directory_name(local.spec)
     waiting.until_cluster_is_restored(local.spec, local.host, directory, say)
     return Exit.OK
 

@@ -51,10 +51,10 @@ def run(arguments: argparse.Namespace) -> int:
 
     from nodeagent.agent.operations.move import Move
     from nodeagent.commands.backup import local_backup_job
-    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups import restore_advice
 
     local = local_backup_job("move")
-    directory = arguments.called or holds.directory_name(local.spec)
+    directory = arguments.called or restore_advice.directory_name(local.spec)
     if not arguments.called and word != directory:
         raise UsageError(f"this is cluster {directory}, and {word} is not a cluster directory")
     service, node, ask = arguments.service, arguments.node.lower(), question_for(arguments)

@@ -174,10 +174,10 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     from nodeagent.agent.operations.restore import restore
     from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
     from nodeagent.commands.backup import local_backup_job
-    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups import restore_advice
 
     local = local_backup_job("restore")
-    directory = arguments.called or holds.directory_name(local.spec)
+    directory = arguments.called or restore_advice.directory_name(local.spec)
     words = [word for word in (arguments.directory, arguments.what) if word]
     if not arguments.called and words[:1] == [directory]:  # suggested commands include it
         del words[0]
@@ -212,13 +212,15 @@ def _ask_over_ssh(question: str) -> None:
 
 
 def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory: str) -> None:
-    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups import restore_advice
     from nodeagent.shared.reports import restore_list
 
     if arguments.json:
         print(restore_list.as_json(stored))
         return
-    for line in restore_list.lines(stored, holds.command(directory), is_short=not arguments.list):
+    for line in restore_list.lines(
+        stored, restore_advice.command(directory), is_short=not arguments.list
+    ):
         say(line)
 
 
@@ -226,7 +228,7 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
     from nodeagent.commands.bootstrap import make_bootstrap, read_request
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.shared.backups.holds import REHEARSAL_DIRECTORY
+    from nodeagent.shared.backups.restore_advice import REHEARSAL_DIRECTORY
 
     options = _options_for_one_subject(arguments) | {arguments.what: arguments.what}
     refuse_options(options, "cannot be combined with --machines, which restores everything")

@@ -20,7 +20,8 @@ from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption
-from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption, SharedStorage
+from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption
+from nodeagent.shared.volumes.mounts import SharedStorage
 
 CLUSTER_SCRIPT = script_for(on_node.cluster_state)
 STORAGE_SCRIPT = script_for(on_node.storage)

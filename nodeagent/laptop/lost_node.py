@@ -15,9 +15,9 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records.kv_keys import keys_of
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import local_mounts
 
 DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm notice a lost machine in about half a minute
 POLL_S = 3.0

@@ -15,7 +15,8 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, fir
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import listed_servers
 from nodeagent.machine import polling
-from nodeagent.shared.service_state import ServiceState, SwarmListing, wait_until_up
+from nodeagent.shared.service_state import ServiceState, states_of, wait_until_up
+from nodeagent.shared.swarm_listing import SwarmListing
 
 PATIENCE_S = 45.0  # for services that keep failing, when no later step could fix them
 ELECTION_TIMEOUT_S = 120.0  # for a server to list the services again
@@ -62,7 +63,7 @@ class RemoteServices:
         except HostError:
             self.cluster.say("No server can list the services, so they are not waited for.")
             return set()
-        states = listing.states(now)
+        states = states_of(listing, now)
         return {id_ for id_ in states if states[id_].state in ("up", "settling")}
 
     def wait(

@@ -21,7 +21,7 @@ from nodeagent.laptop.status import listed_servers
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
-from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.swarm_listing import SwarmListing
 
 RUN_COMMAND = 'exec "$@"'
 LOGIN_SHELL = 'cd ~root; exec "${SHELL:-sh}" -l'

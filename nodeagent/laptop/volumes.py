@@ -16,12 +16,15 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.machine.model import MAX_OPS, Entry
-from nodeagent.shared.backups import backup_volumes, holds
-from nodeagent.shared.disruption import FORCE_ADVICE, SharedStorage
+from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.disruption import FORCE_ADVICE
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.volume_records import LocalVolumes
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations, find_problems
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import SharedStorage
+from nodeagent.shared.volumes.problems import find_problems
 
 
 def read_locations(
@@ -47,15 +50,10 @@ def with_records(
     keys, names = locations.keys, {node.name for node in locations.swarm.nodes}
     prefixes = [keys.volume_locations, keys.volume_restore(""), keys.repository("")]
     prefixes += [*map(keys.local_volumes, names), *map(keys.shared_storage, names)]
-    consul = RemoteConsul(cluster, list(servers))
+    consul = RemoteConsul(cluster, list(servers), purpose="read the volumes' records in")
     entries: dict[str, Entry] = {}
-    try:
-        for start in range(0, len(prefixes), MAX_OPS):
-            entries |= consul.get(*prefixes[start : start + MAX_OPS])
-    except HostError as error:
-        raise HostError(
-            "read the volumes' records in", "Consul", error.cause, error.hint
-        ) from error
+    for start in range(0, len(prefixes), MAX_OPS):
+        entries |= consul.get(*prefixes[start : start + MAX_OPS])
     return replace(locations, entries=entries)
 
 
@@ -84,7 +82,7 @@ def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: st
         nodes = locations.swarm.nodes
         workers_first = sorted(nodes, key=lambda each: (each.role != "worker", each.name))
         ready = [each.name for each in workers_first if each.state == "ready" and each.name != node]
-        suitable = holds.suitable_nodes(users, nodes)
+        suitable = pins.suitable_nodes(users, nodes)
         target = min(ready, key=lambda name: name not in suitable, default="NODE")
         lines.append(one_line(f"{users[0].name} has data on {node}. To move it with its data:"))
         lines.append(f"  {one_line(cluster.directory.command('move', users[0].name, target))}")

@@ -16,10 +16,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.disruption import SharedStorage, local_mounts
-
-#: A label of a service: several of its tasks can safely write to its volumes at the same time.
-CONCURRENT_LABEL = "nodeagent.concurrent"
+from nodeagent.shared.volumes.mounts import SharedStorage, is_concurrent, local_mounts
 
 
 @frozen_dataclass
@@ -66,8 +63,7 @@ def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]
     """
     has_host_port = any(port.mode == "host" and port.published for port in service.ports)
     is_alone = service.template.max_replicas_per_node == 1 or has_host_port
-    labels = {**service.template.labels, **service.labels}
-    if is_alone or service.is_job or str(labels.get(CONCURRENT_LABEL)).lower() == "true":
+    if is_alone or service.is_job or is_concurrent(service):
         return []
     for mount in local_mounts(service, shared):
         if mount.is_read_only or _PER_TASK.search(mount.source):

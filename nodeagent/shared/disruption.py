@@ -9,26 +9,27 @@ finds an empty volume, and nothing reports that as an error.
 
 from __future__ import annotations
 
-import re
 import shlex
 import textwrap
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import field, replace
-from pathlib import PurePosixPath
 from typing import Literal
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.linux.proc import parse_mount_table
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
-from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import Name
 from nodeagent.shared.records.volume_records import location_label
+from nodeagent.shared.volumes.mounts import (
+    DISPOSABLE_LABEL,
+    NOTHING_SHARED,
+    SharedStorage,
+    local_mounts,
+)
 
 #: What would be done to a node. `demote` turns a server into a worker, and its tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
@@ -40,51 +41,7 @@ UNEVEN_ADVICE = "no placement can help until each of its nodes has the same numb
 _MAX_SERVICES = 5  # in one sentence
 _COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
-#: A label of a service or a volume, which declares that its data may be lost.
-DISPOSABLE_LABEL = "nodeagent.disposable"
-
-# Paths that are specific to each machine, such as Docker's socket, or that are cleared at boot.
-_SYSTEM_PATHS = (
-    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
-    *("/etc/localtime", "/etc/timezone"),
-)
-# Types in the mount table, and in a volume's option `type`, that other machines can mount too.
-_SHARED_FILE_SYSTEM = re.compile(
-    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
-    r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
-)
-
 Voters = Mapping[str, bool]  # the members of one quorum by name, and whether each answers
-
-
-@frozen_dataclass
-class SharedStorage:
-    """A node's shared storage, which cannot be recognised from a service's spec."""
-
-    volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
-    paths: tuple[str, ...] = ()  # mount points of network file systems
-
-    @classmethod
-    def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
-        """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
-        paths = []
-        for mount in parse_mount_table(mount_table):
-            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
-                paths.append(mount.mount_point)
-        names = [
-            volume["Name"]
-            for volume in volumes
-            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
-        ]
-        return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
-
-    @classmethod
-    def union(cls, of_nodes: Collection[SharedStorage]) -> SharedStorage:
-        volumes = tuple(name for each in of_nodes for name in each.volumes)
-        return cls(volumes, tuple(path for each in of_nodes for path in each.paths))
-
-
-NOTHING_SHARED = SharedStorage()
 
 
 @frozen_dataclass
@@ -383,47 +340,3 @@ def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:
     Nodes that are down, drained or full count too, because that can change at any moment.
     """
     return {node.name for node in nodes if meets_constraints(service.template, node)}
-
-
-# -- Local mounts
-
-
-def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return the named volumes and writable bind mounts whose data is on a single node.
-
-    Anonymous volumes are left out, because every new task gets an empty one.
-    """
-    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
-        return []
-    return [mount for mount in service.template.mounts if _has_local_data(mount, shared)]
-
-
-def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
-    if not mount.source:
-        return False
-    if mount.kind == "bind":
-        return not mount.is_read_only and _is_local_path(mount.source, shared.paths)
-    if _is_disposable(mount.volume_labels) or mount.source in shared.volumes:
-        return False
-    is_local = _is_local_volume(mount.driver, mount.driver_options, shared.paths)
-    return mount.kind == "volume" and is_local
-
-
-def _is_local_volume(
-    driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
-) -> bool:
-    """Whether a volume is local. Plugins count as shared, except those like `local-persist`."""
-    if "local" not in (driver or "local"):
-        return False
-    if {"bind", "rbind"} & set(options.get("o", "").split(",")):
-        return _is_local_path(options.get("device", ""), shared_paths)
-    file_system = options.get("type", "")
-    return file_system != "tmpfs" and not _SHARED_FILE_SYSTEM.fullmatch(file_system)
-
-
-def _is_local_path(path: str, shared_paths: Iterable[str]) -> bool:
-    return not any(map(PurePosixPath(path).is_relative_to, (*_SYSTEM_PATHS, *shared_paths)))
-
-
-def _is_disposable(labels: Mapping[str, str]) -> bool:
-    return str(labels.get(DISPOSABLE_LABEL)).lower() == "true"

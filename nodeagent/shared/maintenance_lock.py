@@ -16,7 +16,10 @@ nodes restart together. So the quorums and the data are checked as well (`disrup
 
 from __future__ import annotations
 
+import os
+import platform
 import re
+import time
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -94,3 +97,11 @@ class MaintenanceLock:
         if self.slot_entry.index or self.entry.session:
             return self.unchanged
         return *self.unchanged, Op("set", self.keys.restart_lock, f"{self.entry.value} ")
+
+
+def describe_user(now: float) -> str:
+    """Return who runs this command, where and when, for the value of a lock."""
+    names = [os.environ.get(variable) for variable in ("SUDO_USER", "USER", "LOGNAME")]
+    user = next(filter(None, names), "somebody")
+    minute = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(now))
+    return one_line(f"{user} on {platform.node()}, {minute}")

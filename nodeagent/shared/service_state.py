@@ -8,7 +8,7 @@ and replaces the task when the check fails. Jobs are ignored.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from typing import Literal
 
 from nodeagent.core.control_characters import one_line
@@ -18,6 +18,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.swarm_listing import SwarmListing
 
 STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
 MAX_CRASH_LIFETIME_S = 120.0  # a task that fails later than this is not part of a crash loop
@@ -42,25 +43,14 @@ class ServiceState:
         return one_line(f"{self.name[:64]}: {self.reason}")
 
 
-@frozen_dataclass
-class SwarmListing:
-    """The Swarm's services, tasks and nodes, as a manager lists them."""
-
-    services: Sequence[SwarmService]
-    tasks: Sequence[SwarmTask]
-    nodes: Sequence[SwarmNode]
-
-    def states(self, now: float) -> dict[str, ServiceState]:
-        """Return the state of each service by its id; `now` is by a manager's clock."""
-        tasks: dict[str, list[SwarmTask]] = {}
-        for task in self.tasks:
-            tasks.setdefault(task.service_id, []).append(task)
-        ready = {node.id: node for node in self.nodes if node.state == "ready"}
-        return {
-            service.id: _judge(service, tasks.get(service.id, []), ready, now)
-            for service in self.services
-            if not service.is_job
-        }
+def states_of(swarm: SwarmListing, now: float) -> dict[str, ServiceState]:
+    """Return the state of each service by its id; `now` is by a manager's clock."""
+    ready = {node.id: node for node in swarm.nodes if node.state == "ready"}
+    return {
+        service.id: _judge(service, swarm.all_tasks_of(service), ready, now)
+        for service in swarm.services
+        if not service.is_job
+    }
 
 
 def _judge(
@@ -171,7 +161,7 @@ def watch(
         # The leader writes the timestamps, and its clock may be ahead.
         times = [each.updated_at for each in listing.tasks] + [n.updated_at for n in listing.nodes]
         lead_s = max(lead_s, max(times, default=now) - waited_s)
-        yield listing, listing.states(max(now, lead_s + waited_s)), waited_s
+        yield listing, states_of(listing, max(now, lead_s + waited_s)), waited_s
 
 
 def wait_until_up(

@@ -20,10 +20,11 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import swarm_nodes, volume_locations
+from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.backup_records import BackupSummary, is_backup_overdue
 from nodeagent.shared.records.heartbeat_records import INTERVAL_S, HeartbeatRecord
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.volumes import problems
 from nodeagent.spec.spec import NodeSpec
 
 JOB = StartTransientUnit(
@@ -112,8 +113,8 @@ def _node_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
 def _data_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     if not swarm_mode.decide(spec, host, host.engine.info()).is_classic:
         locations = read_locations(spec, host, host.consul.get(spec.key_prefix))
-        problems = volume_locations.find_problems(locations, spec.cluster)
-        yield from (problem.message for problem in problems if problem.is_fault)
+        found = problems.find_problems(locations, spec.cluster)
+        yield from (problem.message for problem in found if problem.is_fault)
 
 
 def _service_problems(spec: NodeSpec, host: Host) -> Iterator[str]:

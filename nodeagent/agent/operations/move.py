@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.features.volume_backups import repositories, restore_coordinator
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
-from nodeagent.agent.operations.restore import pins, volume_plan, waiting
+from nodeagent.agent.operations.restore import placement, volume_plan, waiting
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -23,12 +23,13 @@ from nodeagent.core.quantities import GIB, format_size
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 from nodeagent.shared.reports.backup_list import table
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.mounts import local_mounts
+from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -54,7 +55,7 @@ class Move:
                 "a move copies volumes through the backup storage, and this cluster cannot write "
                 "to any: set backups.volumes.repository (docs/backups.md)"
             )
-        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
         if self.service not in swarm.by_name:
             raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
         volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
@@ -106,7 +107,7 @@ class Move:
 
     # -- Checks
 
-    def _plan(self, records: ClusterRecords, swarm: SwarmLookup) -> VolumeRestore:
+    def _plan(self, records: ClusterRecords, swarm: SwarmListing) -> VolumeRestore:
         """Return the move of the service's volumes, including every service that shares one."""
         locations = records.locations(swarm)
         names = set(locations.volumes_of(swarm.by_name[self.service]))
@@ -114,7 +115,7 @@ class Move:
         while (users := backup_volumes.users(swarm.by_name, names)) not in (services, []):
             services = users
             names |= {name for each in users for name in locations.volumes_of(each)}
-        for problem in volume_locations.find_problems(locations, self.directory):
+        for problem in find_problems(locations, self.directory):
             if problem.kind != "stray" and names.intersection(problem.volumes):
                 diagnose = shlex.join(["nodeagent", "diagnose", self.directory, problem.service])
                 raise RefusedError(
@@ -156,13 +157,13 @@ class Move:
         )
 
     def _check_nodes(
-        self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup
+        self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
     ) -> None:
         for name in (move.node, move.source):
             if name not in records.nodes or swarm.ready_node(name) is None:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
                 raise RefusedError(f"{name} is not a ready node. These are: {ready}")
-        pins.check_admitted(move, swarm)
+        placement.check_admitted(move, swarm)
         for service in map(swarm.by_name.__getitem__, move.services):
             if service.is_updating or (service.is_job and swarm.running_tasks(service)):
                 activity = "is running" if service.is_job else "is being updated"
@@ -179,7 +180,7 @@ class Move:
         repositories.prepare(self.host, restic)
         restic.try_writing()
 
-    def _say_plan(self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> None:
+    def _say_plan(self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmListing) -> None:
         sizes = _sizes(move, records)
         rows = [(name, format_size(size) if size else "unknown") for name, size in sizes.items()]
         self.say(f"This moves from {move.source} to {move.node}:")
@@ -191,7 +192,7 @@ class Move:
             f"the last changes are copied: {names or 'none'}. They get a constraint that keeps "
             "them with their volumes."
         )
-        for line in pins.stack_file_lines(move, swarm):
+        for line in placement.stack_file_lines(move, swarm):
             self.say(line)
 
     # -- Running the move
@@ -205,7 +206,7 @@ class Move:
                 if each.is_unfinished:
                     raise volume_plan.busy_error(each, self.directory)
                 ended.append(replace(each, state="ended"))
-        present = self._plan(records, SwarmLookup.read(self.host))
+        present = self._plan(records, SwarmListing.read(self.host))
         if (present.source, present.names) != (move.source, move.names):
             raise RefusedError("the volumes have changed since the plan: run this again")
         if missing := [name for name in (move.node, move.source) if name not in records.nodes]:
@@ -215,8 +216,8 @@ class Move:
             consul_id=records.nodes[move.node].consul_id,
             source_id=records.nodes[move.source].consul_id,
         )
-        advice = list(pins.stack_file_lines(move, SwarmLookup.read(self.host)))
-        pins.pin_services(self.host, move)
+        advice = list(placement.stack_file_lines(move, SwarmListing.read(self.host)))
+        placement.pin_services(self.host, move)
         keys = records.keys
         self.host.consul.transact(
             *(Op("set", keys.volume_restore(r.id), json_records.dump(r)) for r in (*ended, move))
@@ -249,7 +250,7 @@ class Move:
         for reason in reasons:
             self.say(f"  {reason}")
         back = replace(self, node=move.source, _advice=[])
-        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
         back._finish(back._begin(back._plan(records, swarm)), may_return=False)
         raise RefusedError(
             f"{self.service} did not come up on {move.node}, and runs on {move.source} again: "

@@ -42,12 +42,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.disruption import (
-    NOTHING_SHARED,
     ClusterView,
     Disruption,
     LocalData,
     Objection,
-    SharedStorage,
     Voters,
     drain_objection,
     find_local_data,
@@ -57,6 +55,7 @@ from nodeagent.shared.disruption import (
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 

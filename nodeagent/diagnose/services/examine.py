@@ -53,7 +53,7 @@ from nodeagent.diagnose.swarm.data import read_shared_storage
 from nodeagent.diagnose.use.listeners import STARTUP_S
 from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, SwarmService
 from nodeagent.shared.data_risks import LeftData, describe_mount, find_left_data
-from nodeagent.shared.disruption import local_mounts
+from nodeagent.shared.volumes.mounts import local_mounts
 
 # -- Logs
 

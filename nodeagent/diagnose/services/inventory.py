@@ -26,7 +26,7 @@ from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import STACK_LABEL, FileReference, SwarmService, SwarmTask
-from nodeagent.shared.disruption import DISPOSABLE_LABEL
+from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL
 
 RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
 MAX_PASSWORD_BYTES = 200  # a longer secret is mostly a file of several lines, such as a key

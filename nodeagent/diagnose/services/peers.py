@@ -18,7 +18,7 @@ from nodeagent.diagnose.services.names import PeerResolver
 from nodeagent.diagnose.services.trouble import Trouble
 from nodeagent.diagnose.use.listeners import FIRST_EPHEMERAL_PORT, STARTUP_S, read_listeners
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.disruption import local_mounts
+from nodeagent.shared.volumes.mounts import local_mounts
 
 LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
 NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")

@@ -36,11 +36,11 @@ from nodeagent.machine.swarm.services import (
     SwarmTask,
 )
 from nodeagent.shared.backups import holds
-from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.volumes.mounts import local_mounts
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
 SETTLE_S = 60.0  # for nodes to report to a new leader, and for a task that was killed to end

@@ -42,7 +42,8 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, post_startup_check
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import count_noun
-from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.service_state import states_of
+from nodeagent.shared.swarm_listing import SwarmListing
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.services.on_worker import OwnTask
@@ -221,7 +222,7 @@ def _known(
     nodes = try_engine_query(context, "/nodes") if listed else None
     all_tasks = [SwarmTask(each) for each in listed]
     swarm = SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
-    states = swarm.states(now) if nodes else {}
+    states = states_of(swarm, now) if nodes else {}
     replaced = _replaced_tasks(swarm, now - REPLACED_WITHIN_S)
     unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
     # The state of a rollback stays until the next update, but its warning only for an hour.

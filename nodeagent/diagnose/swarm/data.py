@@ -19,15 +19,9 @@ from nodeagent.diagnose.services.tasks import list_services
 from nodeagent.diagnose.steps import all_steps
 from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.backups import backup_volumes, holds, status_message
-from nodeagent.shared.data_risks import CONCURRENT_LABEL, DataRisk, find_risks
-from nodeagent.shared.disruption import (
-    DISPOSABLE_LABEL,
-    NOTHING_SHARED,
-    UNEVEN_ADVICE,
-    LocalData,
-    SharedStorage,
-)
+from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
+from nodeagent.shared.data_risks import DataRisk, find_risks
+from nodeagent.shared.disruption import UNEVEN_ADVICE, LocalData
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records.backup_records import (
@@ -38,8 +32,15 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import DataProblem, Locations, find_problems
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import (
+    CONCURRENT_LABEL,
+    DISPOSABLE_LABEL,
+    NOTHING_SHARED,
+    SharedStorage,
+)
+from nodeagent.shared.volumes.problems import DataProblem, find_problems
 
 # -- Local data
 
@@ -152,7 +153,7 @@ def _data_problems(context: Context) -> list[JsonObject]:
     listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
     locations = Locations(SwarmListing(services, tasks, swarm.nodes), keys, entries)
-    problems = find_problems(locations, holds.directory_name(context.spec))
+    problems = find_problems(locations, restore_advice.directory_name(context.spec))
     return list(map(json_records.to_json, problems))
 
 

@@ -18,10 +18,10 @@ from nodeagent.core.progress import Done
 from nodeagent.core.redaction import redact
 from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import versions
-from nodeagent.laptop.deploy.pins import Pins
 from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout, stalled_services
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.versions import StoredFiles, Version
+from nodeagent.laptop.deploy.volume_plan import Pins
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices, find_manager
 from nodeagent.laptop.ssh import node_state
@@ -29,10 +29,11 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine.docker.cli import DockerCli, DockerRefuses
 from nodeagent.shared import service_state
-from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records.kv_keys import keys_of
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations, label_command
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import local_mounts
+from nodeagent.shared.volumes.problems import label_command
 
 DIAL_SCRIPT = "exec docker system dial-stdio"
 # `docker service logs` can hang if a node is down.

@@ -11,7 +11,8 @@ from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.service_state import ServiceState, SwarmListing
+from nodeagent.shared.service_state import ServiceState
+from nodeagent.shared.swarm_listing import SwarmListing
 
 # How long a service may keep failing. Tasks that exit may need another service, so their time
 # begins when no other service is starting any more.

@@ -18,7 +18,7 @@ from nodeagent.machine.docker.cli import DockerCli, DockerRefuses
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
 from nodeagent.shared import data_risks
-from nodeagent.shared.disruption import SharedStorage
+from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, SharedStorage
 from nodeagent.spec import document
 
 MAX_NAME_LENGTH = 63  # of a service, with its stack's name
@@ -59,7 +59,7 @@ class Stack:
     def two_writers(self, shared: SharedStorage) -> Iterator[Problem]:
         for service in self.services.values():
             for risk in data_risks.find_risks([service], shared):
-                label = f"`labels: [{data_risks.CONCURRENT_LABEL}=true]`"
+                label = f"`labels: [{CONCURRENT_LABEL}=true]`"
                 hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
                 yield self.problem(
                     service, risk.message.replace(f" of service {risk.service}", ""), hint

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import platform
 import secrets
 import threading
-import time
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core import paths
@@ -20,6 +18,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.login import SESSION_KEEPALIVE_S
+from nodeagent.shared.maintenance_lock import describe_user
 
 EXPIRY_S = 6 * SESSION_KEEPALIVE_S
 ANSWER_TIMEOUT_S = 30.0  # ssh connects within 10 s
@@ -49,9 +48,7 @@ class PushLock:
         self._sessions: dict[Target, RemoteSession] = {}
         self._mutex = threading.Lock()
         self.id = secrets.token_hex(4)
-        user = os.environ.get("USER") or os.environ.get("LOGNAME") or "somebody"
-        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(cluster.clock.now()))
-        self.owner = one_line(f"{user} on {platform.node()}, {now}")
+        self.owner = describe_user(cluster.clock.now())
 
     def take(self, servers: Sequence[Target]) -> None:
         """Lock all of these servers that answer; raises RefusedError if one is already locked.

@@ -39,6 +39,7 @@ class RemoteConsul:
     cluster: RemoteCluster
     servers: list[Target]
     patience_s: float = 30.0  # for an election
+    purpose: str = "use the maintenance lock in"  # follows "could not" in an error
 
     def get(self, *prefixes: str) -> Entries:
         ops = [Op("get-tree", prefix).to_json() for prefix in prefixes]
@@ -55,8 +56,9 @@ class RemoteConsul:
         session = {"Name": name, "TTL": f"{ttl_s}s", "LockDelay": "0s", **checks}
         return str(self._put("session/create", session)["ID"])
 
-    def renew_session(self, session: str) -> None:
-        self._put(f"session/renew/{session}", refusal=404)
+    def renew_session(self, session: str) -> bool:
+        """Return False if the session has expired."""
+        return self._put(f"session/renew/{session}", refusal=404) is not None
 
     def destroy_session(self, session: str) -> None:
         self._put(f"session/destroy/{session}")
@@ -86,4 +88,4 @@ class RemoteConsul:
             elif not cause:
                 kind, cause = NoLeader, "it has no leader"
         hint = f"see {self.cluster.directory.command('diagnose')}"
-        return kind("use the maintenance lock in", "Consul", cause or "no server answers", hint)
+        return kind(self.purpose, "Consul", cause or "no server answers", hint)

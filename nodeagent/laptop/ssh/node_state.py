@@ -25,7 +25,7 @@ from nodeagent.machine.docker.responses import (
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.swarm_records import Adoption
-from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.swarm_listing import SwarmListing
 
 INSPECT_SCRIPT = script_for(on_node.node_state)
 SWARM_SCRIPT = script_for(on_node.swarm_listing)

@@ -7,7 +7,7 @@ import json
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from nodeagent.core import json_text
@@ -53,6 +53,22 @@ def run_on_events(work: Callable[[], float], wake: threading.Event, stop: thread
             wake.wait(pause_s)
 
     run_with_restarts(repeat, stop)
+
+
+@contextlib.contextmanager
+def repeating(work: Callable[[], None], interval_s: float) -> Iterator[None]:
+    """Call `work` at this interval during a `with` block, in a daemon thread, to renew a lock."""
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(interval_s):
+            work()
+
+    threading.Thread(target=repeat, name="repeating", daemon=True).start()
+    try:
+        yield
+    finally:
+        stop.set()
 
 
 # -- Step report sockets

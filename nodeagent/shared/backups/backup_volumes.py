@@ -17,14 +17,14 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import Mount, SwarmService
-from nodeagent.shared.disruption import (
+from nodeagent.shared.records.backup_records import MissingVolume
+from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeRestore, WantedVolume
+from nodeagent.shared.volumes.mounts import (
     DISPOSABLE_LABEL,
     NOTHING_SHARED,
     SharedStorage,
     local_mounts,
 )
-from nodeagent.shared.records.backup_records import MissingVolume
-from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeRestore, WantedVolume
 
 if TYPE_CHECKING:
     from nodeagent.shared.backups.contents import Backup

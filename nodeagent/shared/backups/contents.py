@@ -21,10 +21,10 @@ from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_names import lineage_id
-from nodeagent.shared.disruption import SharedStorage
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import RepositoryRecord
+from nodeagent.shared.volumes.mounts import SharedStorage
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 
 OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name

@@ -150,8 +150,18 @@ class KvKeys:
 
     @property
     def volume_locations(self) -> str:
-        """Where each volume was last seen: see shared/volume_locations.py."""
+        """Where each volume was last seen: see shared/volumes/locations.py."""
         return f"{self.prefix}volumes/locations"
+
+    @property
+    def data_locks(self) -> str:
+        """The prefix of the commands' locks on stacks and volumes: see shared/volumes/locks.py."""
+        return f"{self.prefix}locks/data/"
+
+    @property
+    def data_lock_serial(self) -> str:
+        """Changes whenever a command takes one of `data_locks`."""
+        return f"{self.data_locks}serial"
 
     @property
     def storage_maintenance(self) -> str:

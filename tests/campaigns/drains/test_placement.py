@@ -17,7 +17,7 @@ from nodeagent.machine.docker.responses import (
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import disruption
-from nodeagent.shared.disruption import SharedStorage
+from nodeagent.shared.volumes.mounts import SharedStorage
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until

@@ -10,7 +10,8 @@ import pytest
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import service_state
-from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.service_state import states_of
+from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.fakes import FakeClock
 
 NOW = 100_000.0
@@ -74,7 +75,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_the_state_of_a_service_that(case: str) -> None:
     judged, tasks, expected = CASES[case]
-    assert SwarmListing([judged], tasks, [ALDER, BIRCH]).states(NOW)["web"].state == expected
+    assert states_of(SwarmListing([judged], tasks, [ALDER, BIRCH]), NOW)["web"].state == expected
 
 
 @pytest.mark.parametrize(
@@ -87,13 +88,15 @@ def test_the_state_of_a_service_that(case: str) -> None:
 def test_the_task_of_a_node_that_was_away_proves_nothing_yet(
     node: SwarmNode, expected: str
 ) -> None:
-    assert SwarmListing([service()], [task()], [node, BIRCH]).states(NOW)["web"].state == expected
+    assert (
+        states_of(SwarmListing([service()], [task()], [node, BIRCH]), NOW)["web"].state == expected
+    )
 
 
 def test_a_task_that_has_ended_with_its_engine_has_not_crashed() -> None:
     returned = SwarmNode("alder", "alder", "worker", "ready", updated_at=NOW - 21)
     tasks = [task("failed", 20, lived=90), task(since=15)]
-    assert SwarmListing([service()], tasks, [returned]).states(NOW)["web"].state == "up"
+    assert states_of(SwarmListing([service()], tasks, [returned]), NOW)["web"].state == "up"
 
 
 def wait(tasks: list[SwarmTask], now: float) -> tuple[list[str], float]:

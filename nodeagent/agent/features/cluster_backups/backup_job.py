@@ -20,7 +20,6 @@ from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.features.cluster_backups import retention, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import (
     ClusterRecords,
-    SwarmLookup,
     services_with_data,
 )
 from nodeagent.agent.steps import acls, swarm_mode
@@ -48,6 +47,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.keys import SEND_TO_RESTIC
 from nodeagent.spec.spec import NodeSpec
@@ -348,7 +348,7 @@ def _collect_contents(
     records = ClusterRecords.read(spec, host)
     manifest = replace(manifest, lineage=records.lineage(host), restored_at=records.restored_at)
     if is_native and spec.backups.volumes.repository:
-        manifest = _with_repositories(manifest, records, SwarmLookup.read(host))
+        manifest = _with_repositories(manifest, records, SwarmListing.read(host))
     snapshot = _consul_snapshot(host, tools)
     store = None
     listed: JsonObject = {}
@@ -466,7 +466,7 @@ def _cluster_nodes(
 
 
 def _with_repositories(
-    manifest: contents.BackupManifest, records: ClusterRecords, swarm: SwarmLookup
+    manifest: contents.BackupManifest, records: ClusterRecords, swarm: SwarmListing
 ) -> contents.BackupManifest:
     """Add each node's restic repository, and the services that have data on that node."""
     nodes, locations = [], records.locations(swarm)

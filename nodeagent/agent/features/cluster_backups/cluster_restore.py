@@ -44,7 +44,7 @@ from nodeagent.agent.features import ports
 from nodeagent.agent.features.cluster_backups import backup_job
 from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
 from nodeagent.agent.features.volume_backups import awaited, repositories, restore_coordinator
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
@@ -57,7 +57,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Op, SwarmInf
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds
+from nodeagent.shared.backups import backup_names, backup_volumes, contents, restore_advice
 from nodeagent.shared.backups.choice import (
     Chooser,
     Selection,
@@ -78,6 +78,7 @@ from nodeagent.shared.records.encryption_records import Tunnels
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.reports import backup_list
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
@@ -499,7 +500,7 @@ def _await_volumes(
     restores = backup_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
     for restore in restores:
         yield from records.write_restore(restore, "record which volumes are to be restored")
-    yield from restore_coordinator.publish_awaited(records, restores, SwarmLookup((), (), ()))
+    yield from restore_coordinator.publish_awaited(records, restores, SwarmListing((), (), ()))
 
 
 def _stale_catalogue_nodes(
@@ -620,7 +621,7 @@ def _next_volume_changes(
     due = [each for each in records.unchosen if each.node or each.repository not in absent]
     if not due:
         return []
-    swarm = SwarmLookup.read(host)
+    swarm = SwarmListing.read(host)
     if without_node := [restore for restore in due if not restore.node]:
         names = [member.name for member in host.consul.members() if member.alive]
         have_joined = all(name in records.nodes and swarm.ready_node(name) for name in names)
@@ -642,10 +643,12 @@ def _next_volume_changes(
     ]
 
 
-def _place(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change]:
+def _place(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
+) -> Iterator[Change]:
     """Assign the volumes of a lost machine that has no replacement to another node."""
     nodes = [node for node in swarm.nodes if node.name in records.nodes]
-    node = holds.free_node(restore, swarm.services, nodes, records.restores)
+    node = restore_advice.free_node(restore, swarm.services, nodes, records.restores)
     if node:
         placed = replace(restore, node=node, consul_id=records.nodes[node].consul_id)
     else:
@@ -658,7 +661,7 @@ def _chooser(
     host: Host,
     records: ClusterRecords,
     restored: RestoreRecord,
-    swarm: SwarmLookup,
+    swarm: SwarmListing,
     restores: Sequence[VolumeRestore],
 ) -> Chooser:
     opened = repositories.open_storage(spec, host)

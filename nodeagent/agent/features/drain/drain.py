@@ -46,14 +46,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import data_risks, swarm_nodes
-from nodeagent.shared.disruption import (
-    NOTHING_SHARED,
-    LocalData,
-    SharedStorage,
-    find_local_data,
-    local_mounts,
-    may_leave_data,
-)
+from nodeagent.shared.disruption import LocalData, find_local_data, may_leave_data
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MAX_MOVE_TIMEOUT_S,
@@ -66,6 +59,7 @@ from nodeagent.shared.records.drain_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.spec.spec import NodeSpec
 
 IDLE_SUMMARY = "this node is not moving any tasks"

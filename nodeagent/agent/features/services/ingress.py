@@ -25,9 +25,9 @@ from nodeagent.machine.docker.containers import Containers, PublishedPort, Runni
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.volumes.mounts import local_mounts
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)

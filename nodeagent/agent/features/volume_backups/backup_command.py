@@ -13,11 +13,12 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import holds
+from nodeagent.shared.backups import restore_advice
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
-from nodeagent.shared.volume_locations import Locations, find_problems
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 0.5
@@ -50,10 +51,12 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
                 )
             notes += filter(None, [records.maintenance.error])
             services, nodes = host.engine.swarm_services(), host.engine.swarm_nodes()
-            notes += holds.describe(services, nodes, records.restores, holds.directory_name(spec))
+            notes += restore_advice.describe(
+                services, nodes, records.restores, restore_advice.directory_name(spec)
+            )
             locations = read_locations(spec, host, records.entries)
             volumes = list(_mark_strays(volumes, locations))
-            for problem in find_problems(locations, holds.directory_name(spec)):
+            for problem in find_problems(locations, restore_advice.directory_name(spec)):
                 notes += [problem.message, *(f"  {fix}" for fix in problem.fix)]
     for name, each in reports.items():
         if each.failures(name):

@@ -16,12 +16,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_names import lineage_id, repository_name
 from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_single
 from nodeagent.shared.backups.holds import is_held
-from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
@@ -34,8 +31,9 @@ from nodeagent.shared.records.volume_records import (
     VolumeRestore,
     VolumeState,
 )
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.spec import NodeSpec
 
 MAX_REPORT_CHARACTERS = 200_000  # a worker writes the report, and the servers store a copy
@@ -221,43 +219,7 @@ def backed_up_volumes(records: ClusterRecords) -> list[str]:
 # -- The Swarm
 
 
-@frozen_dataclass
-class SwarmLookup(SwarmListing):
-    """The Swarm's services, tasks and nodes, with the lookups that restores need."""
-
-    @classmethod
-    def read(cls, host: Host) -> SwarmLookup:
-        engine = host.engine
-        return cls(engine.swarm_services(), engine.swarm_service_tasks(), engine.swarm_nodes())
-
-    @property
-    def by_name(self) -> dict[str, SwarmService]:
-        return {service.name: service for service in self.services}
-
-    def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
-        """Return the services that a restore holds, except jobs, which an update would rerun."""
-        return [each for each in self.services if each.name in restore.services and not each.is_job]
-
-    def ready_node(self, name: str) -> SwarmNode | None:
-        return next(
-            (each for each in self.nodes if (each.name, each.state) == (name, "ready")), None
-        )
-
-    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
-        """Return the service's tasks that are assigned to a node and are still meant to run."""
-        own = [task for task in self.tasks if task.service_id == service.id]
-        return [task for task in own if task.is_wanted and task.node_id]
-
-    def running_tasks(self, service: SwarmService) -> list[SwarmTask]:
-        return [task for task in self.tasks_of(service) if task.is_running]
-
-    def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
-        """Return the ready nodes that have a task of the service."""
-        ids = {task.node_id for task in self.tasks_of(service)}
-        return [node for node in self.nodes if node.id in ids and node.state == "ready"]
-
-
-def services_with_data(swarm: SwarmLookup, locations: Locations, node_id: str) -> tuple[str, ...]:
+def services_with_data(swarm: SwarmListing, locations: Locations, node_id: str) -> tuple[str, ...]:
     """Return the services whose data is on this node, by the location record or by their tasks.
 
     Earlier tasks count only if a service currently has no task on any node, as when its node is
@@ -274,6 +236,6 @@ def services_with_data(swarm: SwarmLookup, locations: Locations, node_id: str) -
         earlier = [task for task in tasks if task.has_run or not is_held(service)]
         if is_single(service):
             earlier = sorted(earlier, key=lambda task: task.created_at)[-1:]
-        if any(task.node_id == node_id for task in swarm.tasks_of(service) or earlier):
+        if any(task.node_id == node_id for task in swarm.assigned_tasks(service) or earlier):
             names.append(service.name)
     return tuple(sorted(names))

@@ -1,7 +1,7 @@
 """The step `locations`: records on which node each volume lives, as a label of that node.
 
 Each node publishes the names of its volumes. One server sets the label when a service first uses a
-volume, moves it after a restore, and reports what contradicts it (shared/volume_locations.py).
+volume, moves it after a restore, and reports what contradicts it (shared/volumes/locations.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.backups import backup_volumes, restore_advice
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
     LocalVolumes,
@@ -35,8 +35,10 @@ from nodeagent.shared.records.volume_records import (
     location_constraint,
     location_label,
 )
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import DataProblem, Locations, find_problems
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 SUMMARY = "this node has reported its volumes"
@@ -98,7 +100,7 @@ def diff(spec: NodeSpec, state: LocationsState) -> Plan:
     cluster, locations = state.cluster
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
-    problems = find_problems(locations, holds.directory_name(spec))
+    problems = find_problems(locations, restore_advice.directory_name(spec))
     if notice := _notice(problems):
         return done(notice, notice=notice)
     return done(SUMMARY)
@@ -199,7 +201,7 @@ class _Recorder:
             users = self.locations.users.get(volume, [])
             ids = {service.id for service in users}
             running = {t.node_id for t in swarm.tasks if t.service_id in ids and t.is_running}
-            suitable = holds.suitable_nodes(users, swarm.nodes) if users else []
+            suitable = pins.suitable_nodes(users, swarm.nodes) if users else []
             nodes = [
                 node for node in swarm.nodes if node.state == "ready" and node.name in suitable
             ]

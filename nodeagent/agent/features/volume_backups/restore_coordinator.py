@@ -24,7 +24,7 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateService
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.swarm.raft_store import SwarmStore
@@ -42,6 +42,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeRestore,
     WantedVolume,
 )
+from nodeagent.shared.swarm_listing import SwarmListing
 
 MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
@@ -50,7 +51,7 @@ RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
 _NOT_SET_ASIDE = ("pending", "copied")
 
 
-def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Change]:
+def changes(records: ClusterRecords, swarm: SwarmListing, now: float) -> list[Change]:
     """Return the next changes. Each kind waits for the earlier kinds, on which it depends."""
     return (
         [*_await_lost_volumes(records, swarm, now), *_advance_restores(records, swarm, now)]
@@ -63,7 +64,7 @@ def changes(records: ClusterRecords, swarm: SwarmLookup, now: float) -> list[Cha
 
 
 def _await_lost_volumes(
-    records: ClusterRecords, swarm: SwarmLookup, now: float
+    records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> Iterator[Change]:
     """Record a restore for the volumes missing on a machine that has taken a lost one's name.
 
@@ -107,7 +108,7 @@ def _await_lost_volumes(
         yield from records.write_restore(restore, reason)
 
 
-def _advance_restores(records: ClusterRecords, swarm: SwarmLookup, now: float) -> Iterator[Change]:
+def _advance_restores(records: ClusterRecords, swarm: SwarmListing, now: float) -> Iterator[Change]:
     for restore in records.restores:
         is_needed = restore.replaces or any(map(is_held, swarm.services_of(restore)))
         if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
@@ -122,7 +123,7 @@ def _advance_restores(records: ClusterRecords, swarm: SwarmLookup, now: float) -
 
 
 def _advanced(
-    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup, now: float
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> VolumeRestore:
     """Return a restore in the state that follows from the nodes' reports and the tasks."""
     if restore.state == "done":
@@ -203,7 +204,7 @@ def _idle_node(restore: VolumeRestore, records: ClusterRecords) -> str:
     return restore.node if result.state == "downloaded" and not has_begun else ""
 
 
-def _missing_node(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup) -> str:
+def _missing_node(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing) -> str:
     """Return a node that is down, if the other node's services would have to wait for it."""
     if not restore.changes_node or (restore.state == "downloading" and not restore.is_move):
         return ""
@@ -237,7 +238,7 @@ def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> V
 
 
 def _after_return(
-    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmLookup
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
 ) -> VolumeRestore:
     """Hold the services until they run on their previous nodes, or they could start anywhere."""
     if restore.source and save_result(restore, records).state != "returned":
@@ -259,7 +260,7 @@ def _is_started(task: SwarmTask) -> bool:
     return task.is_running or (is_one_shot and task.state == "complete")
 
 
-def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmLookup) -> bool:
+def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmListing) -> bool:
     """Whether a service's tasks run on its restored volumes. Until then they need the label.
 
     A task that was killed for the exchange may still be listed as running, but it started before
@@ -305,7 +306,10 @@ def _holding(service: SwarmService, restores: Iterable[VolumeRestore]) -> list[V
 
 
 def allowed_nodes(
-    service: SwarmService, own: Sequence[VolumeRestore], swarm: SwarmLookup, records: ClusterRecords
+    service: SwarmService,
+    own: Sequence[VolumeRestore],
+    swarm: SwarmListing,
+    records: ClusterRecords,
 ) -> set[str]:
     """Return the ids of the nodes on which a service may run, while these restores hold it."""
     allowed = {id_ for restore in own for id_ in restore.other_nodes.get(service.name, ())}
@@ -331,7 +335,7 @@ def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
     return restore.state in ("saving", "exchanging")
 
 
-def _label_nodes(records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change]:
+def _label_nodes(records: ClusterRecords, swarm: SwarmListing) -> Iterator[Change]:
     """Yield the label changes. A label stays for as long as its service has the constraint."""
     allowed = {}
     unchanged = set()
@@ -353,7 +357,7 @@ def _label_nodes(records: ClusterRecords, swarm: SwarmLookup) -> Iterator[Change
 
 
 def _constrain_services(
-    records: ClusterRecords, swarm: SwarmLookup, now: float
+    records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> Iterator[Change]:
     for service in swarm.services:
         text = constraint(service.name)
@@ -387,7 +391,7 @@ def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) 
 
 
 def publish_awaited(
-    records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: SwarmLookup
+    records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: SwarmListing
 ) -> Iterator[Change]:
     """Yield the change that publishes which volumes no container may mount while they are empty."""
     holding = [

@@ -16,7 +16,7 @@ from nodeagent.agent.converge.changes import Change, RemoveFile, WriteSecret
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.volume_backups import restore_coordinator, schedule
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.secrets import read_node_secrets
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret
@@ -25,7 +25,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S
-from nodeagent.shared.backups import holds
+from nodeagent.shared.backups import holds, restore_advice
 from nodeagent.shared.backups.backup_names import password, repository_name
 from nodeagent.shared.backups.backup_volumes import backup_labels
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
@@ -36,6 +36,7 @@ from nodeagent.shared.records.volume_records import (
     NodeVolumes,
     VolumeRestore,
 )
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
 
@@ -55,7 +56,7 @@ class VolumesState:
     entries: Entries = field(default_factory=dict)
     is_classic: bool = False
     now: float = 0.0
-    cluster: tuple[ClusterRecords, SwarmLookup, ServerSecrets] | None = None
+    cluster: tuple[ClusterRecords, SwarmListing, ServerSecrets] | None = None
 
 
 @frozen_dataclass
@@ -82,7 +83,7 @@ def observe(spec: NodeSpec, host: Host) -> VolumesState:
     secrets = read_node_secrets(spec, host)[0].secrets
     if not isinstance(secrets, ServerSecrets):
         return state
-    cluster = (ClusterRecords.read(spec, host), SwarmLookup.read(host), secrets)
+    cluster = (ClusterRecords.read(spec, host), SwarmListing.read(host), secrets)
     return replace(state, now=host.clock.now(), cluster=cluster)
 
 
@@ -118,7 +119,9 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
     if changes and not records.outdated():
         return change(*changes)
     waiting = list(
-        holds.describe(swarm.services, swarm.nodes, records.restores, holds.directory_name(spec))
+        restore_advice.describe(
+            swarm.services, swarm.nodes, records.restores, restore_advice.directory_name(spec)
+        )
     )
     is_pending = any(each.state != "ended" for each in records.restores)
     is_pending |= any(map(holds.is_held, swarm.services))
@@ -153,7 +156,7 @@ def _done(
 
 
 def _grant_changes(
-    records: ClusterRecords, swarm: SwarmLookup, secrets: ServerSecrets
+    records: ClusterRecords, swarm: SwarmListing, secrets: ServerSecrets
 ) -> Iterator[Change]:
     """Yield the changes that give each node its grant and record what the nodes report.
 
@@ -193,7 +196,7 @@ def _grant_changes(
     yield from records.write(keys.volumes_news, digest, reason)
 
 
-def _strays_by_node(records: ClusterRecords, swarm: SwarmLookup) -> dict[str, list[str]]:
+def _strays_by_node(records: ClusterRecords, swarm: SwarmListing) -> dict[str, list[str]]:
     """Return each node's stray volumes, even future ones, so that a first backup is marked too."""
     locations = records.locations(swarm)
     strays: dict[str, list[str]] = {}
@@ -204,7 +207,7 @@ def _strays_by_node(records: ClusterRecords, swarm: SwarmLookup) -> dict[str, li
     return strays
 
 
-def _service_labels(node: str, swarm: SwarmLookup) -> dict[str, dict[str, str]]:
+def _service_labels(node: str, swarm: SwarmListing) -> dict[str, dict[str, str]]:
     """Return the backup labels of only this node's services: a dump command may hold a password."""
     node_ids = {each.id for each in swarm.nodes if each.name == node}
     service_ids = {task.service_id for task in swarm.tasks if task.node_id in node_ids}
@@ -216,7 +219,7 @@ def _service_labels(node: str, swarm: SwarmLookup) -> dict[str, dict[str, str]]:
     return {name: labels[name] for name in sorted(labels) if labels[name]}
 
 
-def _granted(restore: VolumeRestore, swarm: SwarmLookup, secrets: ServerSecrets) -> GrantedRestore:
+def _granted(restore: VolumeRestore, swarm: SwarmListing, secrets: ServerSecrets) -> GrantedRestore:
     repository = next(each.backup.repository for each in restore.volumes if each.backup)
     are_held = all(map(holds.is_held, swarm.services_of(restore)))
     return GrantedRestore(
@@ -230,7 +233,7 @@ def _granted(restore: VolumeRestore, swarm: SwarmLookup, secrets: ServerSecrets)
     )
 
 
-def _granted_save(restore: VolumeRestore, swarm: SwarmLookup) -> GrantedSave:
+def _granted_save(restore: VolumeRestore, swarm: SwarmListing) -> GrantedSave:
     services = swarm.services_of(restore)
     graces = [each.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S for each in services]
     save = GrantedSave(

@@ -2,7 +2,7 @@
 
 - restore.py resolves the request, prints the plan and records it.
 - volume_plan.py chooses the volumes, their snapshots and their nodes.
-- pins.py constrains services whose volumes go to another node.
+- placement.py constrains services whose volumes go to another node.
 - swarm_objects.py recreates services, secrets, configs and networks.
 - waiting.py follows the restore until the services are up.
 

@@ -15,12 +15,8 @@ from functools import cached_property
 
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
-from nodeagent.agent.features.volume_backups.cluster_records import (
-    ClusterRecords,
-    SwarmLookup,
-    read_if_possible,
-)
-from nodeagent.agent.operations.restore import pins, waiting
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
+from nodeagent.agent.operations.restore import placement, waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
@@ -39,12 +35,13 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds
+from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, restore_advice
 from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, option_lines
 from nodeagent.shared.backups.storage import Storage, StoredBackups, repositories_named
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
 from nodeagent.shared.reports import backup_list, restore_list
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -95,7 +92,7 @@ class RestoreOperation:
         if self.request.kind in ("secret", "config", "network"):
             self._restore_object()
             return
-        swarm = SwarmLookup.read(self.host)
+        swarm = SwarmListing.read(self.host)
         subject = self._find_subject(swarm)
         missing = [each.name for each in subject.services if each.name not in swarm.by_name]
         records = ClusterRecords.read(self.spec, self.host)
@@ -123,11 +120,11 @@ class RestoreOperation:
         self._check_replicas(restores, swarm)
         moves = list(filter(planner.leaves_node, restores))
         for move in filter(lambda each: each.changes_node, moves):  # its services still run
-            pins.check_admitted(move, swarm)
+            placement.check_admitted(move, swarm)
         self._say_plan(subject, missing, choices)
         restores = [self._with_source_if_possible(planner, each) for each in restores]
         for move in moves:
-            for line in pins.stack_file_lines(move, swarm):
+            for line in placement.stack_file_lines(move, swarm):
                 self.say(line)
         if self.request.is_plan:
             return
@@ -135,7 +132,7 @@ class RestoreOperation:
         self._record([*restores, *superseded], records)
         self._create_services(subject, missing, {name for r in restores for name in r.services})
         for move in moves:
-            pins.pin_services(self.host, move)
+            placement.pin_services(self.host, move)
         self._finish(planner, restores, missing)
 
     def _with_source_if_possible(
@@ -157,7 +154,7 @@ class RestoreOperation:
         self, planner: VolumePlanner, restores: Sequence[VolumeRestore], created: Sequence[str]
     ) -> None:
         finished = waiting.until_finished(self.spec, self.host, restores, self.say)
-        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmLookup.read(self.host)
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
         planner = replace(planner, records=records, swarm=swarm)
         for each in finished:
             if each.saved and not each.error:
@@ -168,7 +165,7 @@ class RestoreOperation:
 
     # -- Resolving the request
 
-    def _find_subject(self, swarm: SwarmLookup) -> RestoreSubject:
+    def _find_subject(self, swarm: SwarmListing) -> RestoreSubject:
         request = self.request
         if request.kind == "volume":
             return self._find_volume(swarm)
@@ -193,7 +190,7 @@ class RestoreOperation:
         named = [each for each in services if each.name == name and kind != "stack"]
         return named or [each for each in services if each.stack == name and kind != "service"]
 
-    def _find_volume(self, swarm: SwarmLookup) -> RestoreSubject:
+    def _find_volume(self, swarm: SwarmListing) -> RestoreSubject:
         request = self.request
         if not self.spec.backups.volumes.repository:
             raise RefusedError(self._why_nothing_to_restore())
@@ -209,7 +206,7 @@ class RestoreOperation:
         unused = [other for other in others if not backup_volumes.users(swarm.by_name, [other])]
         return RestoreSubject(volumes=[name, *unused])
 
-    def _find_renamed(self, swarm: SwarmLookup) -> RestoreSubject:
+    def _find_renamed(self, swarm: SwarmListing) -> RestoreSubject:
         """Resolve --as: match a service's volumes by mount target, and a stack's by name."""
         old, new = self.request.name, self.request.new_name
         users = self._services_named(swarm.services, new)
@@ -243,7 +240,7 @@ class RestoreOperation:
         return (
             f"no backup{time} has a {request.kind or 'service or stack'} {request.name}; other "
             f"things are written KIND/NAME, such as volume/{request.name}. To see the volumes, "
-            f"run: {holds.command(request.directory)}"
+            f"run: {restore_advice.command(request.directory)}"
         )
 
     def _why_nothing_to_restore(self) -> str:
@@ -348,7 +345,7 @@ class RestoreOperation:
         if not request.is_plan:
             create_from_backup(kind, name, backup, self.tools, self.say, new_name=request.new_name)
 
-    def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> None:
+    def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
         """Refuse if a replica that is stopped for its restore could start next to another one."""
         targets = {restore.node for restore in restores}
         services = [

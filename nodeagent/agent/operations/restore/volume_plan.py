@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.restore_coordinator import allowed_nodes, save_result
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.services import Mount, SwarmService
-from nodeagent.shared.backups import backup_volumes, choice, holds
+from nodeagent.shared.backups import backup_volumes, choice, holds, restore_advice
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.volume_records import (
@@ -26,7 +26,9 @@ from nodeagent.shared.records.volume_records import (
     VolumeRestore,
     WantedVolume,
 )
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
 
 
 @frozen_dataclass
@@ -71,7 +73,7 @@ class VolumePlanner:
     request: RestoreRequest
     subject: RestoreSubject
     records: ClusterRecords
-    swarm: SwarmLookup
+    swarm: SwarmListing
     now: float
 
     @property
@@ -273,7 +275,7 @@ class VolumePlanner:
     def _with_node(self, chosen: choice.Choice) -> VolumeRestore:
         restore, request = chosen.restore, self.request
         services = [self.services[name] for name in restore.services]
-        suitable = holds.suitable_nodes(services, self.swarm.nodes)
+        suitable = pins.suitable_nodes(services, self.swarm.nodes)
         source = chosen.backups[0].node
         is_source_meant = self._whole_sources and source in suitable and not request.new_name
         recorded = (
@@ -326,7 +328,7 @@ class VolumePlanner:
         services = [
             service
             for service in services
-            if restore.node in holds.suitable_nodes([service], self.swarm.nodes)
+            if restore.node in pins.suitable_nodes([service], self.swarm.nodes)
             or not self.swarm.running_tasks(service)
             or self.leaves_node(restore)
         ]
@@ -445,7 +447,9 @@ def refuse_if_set_aside(restore: VolumeRestore, records: ClusterRecords, directo
 
 
 def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
-    command = shlex.join(restore.command) or holds.command(directory, *restore.services[:1])
+    command = shlex.join(restore.command) or restore_advice.command(
+        directory, *restore.services[:1]
+    )
     work = "move" if restore.is_move else "restore"
     names = " and ".join(restore.names)
     return RefusedError(f"another {work} of {names} has not finished. To continue it:\n  {command}")

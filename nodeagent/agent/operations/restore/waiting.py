@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from nodeagent.agent.features.cluster_backups import replacements
 from nodeagent.agent.features.volume_backups.backup_command import poll
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, SwarmLookup
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.restore_coordinator import (
     UNBLOCK_TIMEOUT_S,
     save_result,
@@ -24,9 +24,11 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.backups import backup_volumes, holds, restore_advice
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import STABLE_S, ServiceState, wait_until_up
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 1.0
@@ -92,7 +94,7 @@ def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -
         first = max(failed, key=lambda each: each.is_damaged)
         selection = request.selection
         if first.is_damaged:
-            selection = replace(selection, at=holds.time_before(first))
+            selection = replace(selection, at=restore_advice.time_before(first))
         lines = [f"{_describe(each)}: {each.error}" for each in failed]
         lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
         lines.append(f"  {shlex.join([*request.command, *selection.words])}")
@@ -130,7 +132,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
         )
         if not may_succeed and not replacements.can_assign(restored, members):
             break
-    swarm = SwarmLookup.read(host)
+    swarm = SwarmListing.read(host)
     restores = [each for each in records.restores if each.at >= records.restored_at]
     _say_results(restores, say)
     if unfinished := [each for each in restores if each.is_unfinished]:
@@ -154,7 +156,7 @@ def _describe(restore: VolumeRestore) -> str:
 
 
 def _describe_unfinished(
-    restores: Sequence[VolumeRestore], records: ClusterRecords, swarm: SwarmLookup, directory: str
+    restores: Sequence[VolumeRestore], records: ClusterRecords, swarm: SwarmListing, directory: str
 ) -> Iterator[str]:
     for restore in restores:
         former = restore.repository.rpartition("-")[0]
@@ -164,7 +166,8 @@ def _describe_unfinished(
             yield "To continue:"
         else:
             yield "It is tried again each minute. To try it now, and to see the result:"
-        yield f"  {holds.fix(restore, swarm.services, swarm.nodes, records.restores, directory)}"
+        fix = restore_advice.fix(restore, swarm.services, swarm.nodes, records.restores, directory)
+        yield f"  {fix}"
     services = sorted({name for restore in restores for name in restore.services})
     yield f"Until then, {', '.join(services)} will not start on an empty volume."
 
@@ -187,12 +190,12 @@ def until_up(
     # A task that was stopped for the exchange is still listed for a moment, and a new node may not
     # have its labels yet. No new task can count as up before this delay anyway.
     host.clock.wait(STABLE_S if restores else 0.0)
-    swarm = SwarmLookup.read(host)
+    swarm = SwarmListing.read(host)
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
     awaited = {s.id: s.name for s in swarm.services if s.name in names and not s.is_job}
     left = wait_until_up(
-        lambda: (SwarmLookup.read(host), host.clock.now()),
+        lambda: (SwarmListing.read(host), host.clock.now()),
         awaited,
         host.clock,
         lambda names: say(f"Waiting until these services are up: {names}"),
@@ -205,14 +208,14 @@ def until_up(
         say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
-def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmLookup) -> None:
+def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
     """Raise RefusedError if a service that wants tasks cannot run on the node with its data."""
     problems, commands = [], []
     for restore in restores:
         node = swarm.ready_node(restore.node)
         users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
         for service in users:
-            admitting = holds.commands_to_admit(service, node) if node else []
+            admitting = pins.commands_to_admit(service, node) if node else []
             if admitting and (service.is_global or service.replicas):
                 problems.append(f"{service.name} cannot run on {restore.node}, which has its data")
                 commands += [f"  {command}" for command in admitting]

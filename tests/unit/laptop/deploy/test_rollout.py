@@ -6,7 +6,8 @@ import pytest
 
 from nodeagent.laptop.deploy.rollout import StackRollout, stalled_services
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.service_state import states_of
+from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.shared.test_service_state import ALDER, NOW, ONE_SHOT, TEMPLATE, service, task
 
 
@@ -31,7 +32,7 @@ def play(judged, tasks_at, *, database_starts_for=0):
     for second in range(100):
         own = numbered("starting" if second < database_starts_for else "running", ServiceID="db")
         listing = SwarmListing([database, judged], [own, *tasks_at(second)], [ALDER])
-        rollout.update(listing, listing.states(NOW), second)
+        rollout.update(listing, states_of(listing, NOW), second)
         if rollout.failed or not rollout.unfinished:
             return "failed" if rollout.failed else "done", second
     return "waiting", None

@@ -10,8 +10,8 @@ from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
 from nodeagent.shared.backups.backup_volumes import BINDS_LABEL, is_source_of
 from nodeagent.shared.backups.storage import parse_variables
-from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED
 from nodeagent.shared.records.volume_records import VolumeState
+from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL, NOTHING_SHARED
 
 
 def task(service: str, *sources: str, is_writable: bool = True) -> ListedContainer:

@@ -8,11 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.volume_backups import restore_coordinator
-from nodeagent.agent.features.volume_backups.cluster_records import (
-    ClusterRecords,
-    LiveNode,
-    SwarmLookup,
-)
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, LiveNode
 from nodeagent.core import json_records
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -28,6 +24,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeState,
     WantedVolume,
 )
+from nodeagent.shared.swarm_listing import SwarmListing
 
 KEYS = KvKeys("nodeagent/demo/")
 MOUNT = {"Type": "volume", "Source": "tables"}
@@ -63,7 +60,7 @@ def changes(
     spec = {"Name": "db", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 1}}}
     status = {"State": "running", "Timestamp": f"1970-01-01T{running_since}Z"}
     task = {"ServiceID": "1", "NodeID": "a", "DesiredState": "running", "Status": status}
-    swarm = SwarmLookup(
+    swarm = SwarmListing(
         [SwarmService({"ID": "1", "Spec": spec})],
         [SwarmTask(task)] if running_since else [],
         [

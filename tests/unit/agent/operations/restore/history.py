@@ -12,11 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nodeagent.agent.features.volume_backups import repositories
-from nodeagent.agent.features.volume_backups.cluster_records import (
-    ClusterRecords,
-    LiveNode,
-    SwarmLookup,
-)
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, LiveNode
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
     RestoreSubject,
@@ -45,6 +41,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeState,
     location_label,
 )
+from nodeagent.shared.swarm_listing import SwarmListing
 
 KEYS = KvKeys("nodeagent/demo/")
 NAMES = ("log", "tables")
@@ -203,7 +200,7 @@ class History:
             SwarmNode(name, name, "worker", "ready", labels=labels if it is self.recorded else {})
             for name, it in self.nodes.items()
         ]
-        swarm = SwarmLookup(self.services, [task("db", self.home.name), *self.tasks], nodes)
+        swarm = SwarmListing(self.services, [task("db", self.home.name), *self.tasks], nodes)
         planner = VolumePlanner(request, subject, self._records(), swarm, self.now)
         stored = StoredBackups(
             volumes=[each for machine in self.machines for each in machine.backups]

@@ -38,10 +38,10 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_const
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import BackupResult, Snapshot
-from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import storage
 from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.branches import Killed
 from tests.unit.clusters.native import converge
@@ -320,10 +320,10 @@ class MovingCluster:
         self.rounds(3)
 
     @property
-    def problems(self) -> list[volume_locations.DataProblem]:
+    def problems(self) -> list[DataProblem]:
         host = self.hosts[NODES[0]]
         read = locations.read_locations(self.server.spec, host, host.consul.get(KEYS.prefix))
-        return volume_locations.find_problems(read, "demo")
+        return find_problems(read, "demo")
 
     @property
     def nodes(self):

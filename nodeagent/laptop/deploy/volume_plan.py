@@ -1,6 +1,6 @@
 """Decides on which node each volume of a stack is, and pins its services there.
 
-Locations are recorded as described in shared/volume_locations.py. A volume without a record gets
+Locations are recorded as described in shared/volumes/locations.py. A volume without a record gets
 one before its service is deployed: the node that has the volume, or a chosen node if it is new.
 """
 
@@ -16,7 +16,9 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
-from nodeagent.shared.volume_locations import Locations, find_problems, label_command
+from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.problems import find_problems, label_command
 
 
 @dataclass
@@ -134,7 +136,7 @@ class Pins:
     def _refuse_other_node(
         self, service: SwarmService, volume: str, homes: list[SwarmNode], nodes: list[SwarmNode]
     ) -> None:
-        unmet = " and ".join(each.text for each in holds.unmet_constraints(service, homes[0]))
+        unmet = " and ".join(each.text for each in pins.unmet_constraints(service, homes[0]))
         reason = f"which the constraint {unmet} excludes" if unmet else "but not its other volumes"
         hints = ["remove that constraint, because deploy pins the service"] * bool(unmet)
         targets = [node.name for node in nodes if _is_available(node)]
@@ -149,14 +151,14 @@ class Pins:
         ssh = self.directory.command("ssh")
         hints = [
             f"if it is on {node.name}, run: {ssh} -- {label_command('add', [volume], node)}"
-            for node in homes[: holds.MAX_CHOICES]
+            for node in homes[: pins.MAX_CHOICES]
         ]
         message = f"{names} each have a copy of {volume}, and it is not known which is the live one"
         self._refuse(service, message, "; ".join(hints))
 
 
 def _allowed(services: Sequence[SwarmService], nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
-    return [node for node in nodes if not any(holds.unmet_constraints(s, node) for s in services)]
+    return [node for node in nodes if not any(pins.unmet_constraints(s, node) for s in services)]
 
 
 def _is_available(node: SwarmNode) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.volume_backups.cluster_records import SwarmLookup
 from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.operations.restore.waiting import POLL_S
 from nodeagent.core.errors import HostError, RefusedError
@@ -13,18 +12,20 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
-from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
 
 _KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
 
 
-def check_admitted(restore: VolumeRestore, swarm: SwarmLookup) -> None:
+def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
     """Raise RefusedError unless the services can run on the target node once they are pinned."""
     node, commands = swarm.ready_node(restore.node), []
     for service in swarm.services_of(restore):
         pinned = SwarmService.with_spec(_pinned(service, restore))
-        commands += holds.commands_to_admit(pinned, node) if node else []
+        commands += pins.commands_to_admit(pinned, node) if node else []
     if commands:
         names = ", ".join(restore.services)
         heading = f"nothing was changed, because {names} cannot run on {restore.node}."
@@ -56,7 +57,7 @@ def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
 def pin_services(host: Host, restore: VolumeRestore) -> None:
     """Pin the services; raises HostError. A task on the live copy keeps running."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
-        swarm = SwarmLookup.read(host)
+        swarm = SwarmListing.read(host)
         specs = [(each, _pinned(each, restore)) for each in swarm.services_of(restore)]
         left = [(service, spec) for service, spec in specs if spec != service.spec]
         if not left:
@@ -67,10 +68,10 @@ def pin_services(host: Host, restore: VolumeRestore) -> None:
     raise HostError("add a constraint to", left[0][0].name, "something else keeps updating it")
 
 
-def stack_file_lines(restore: VolumeRestore, swarm: SwarmLookup) -> Iterator[str]:
+def stack_file_lines(restore: VolumeRestore, swarm: SwarmListing) -> Iterator[str]:
     """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
     for service in backup_volumes.users(swarm.by_name, restore.names):
         if _pinned(service, restore) != service.spec:
             replaced, pin = _single_node_constraints(service), _pin_of(service, restore)
-            advice = holds.stack_file_advice(service.name, replaced, pin)
+            advice = pins.stack_file_advice(service.name, replaced, pin)
             yield f"{advice[0].upper()}{advice[1:]}"

@@ -11,9 +11,9 @@ import pytest
 
 from nodeagent.core.json_records import dump
 from nodeagent.laptop.deploy.deploy import _Deployment
-from nodeagent.laptop.deploy.pins import Pins
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.stack_files import Text
+from nodeagent.laptop.deploy.volume_plan import Pins
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -21,8 +21,8 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups import holds
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.volume_records import LocalVolumes, Location, LocationHistory
-from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import Locations
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
 
 KEYS = keys_of("demo")
 ROLES = {"alder": "manager", "birch": "worker", "cedar": "worker"}

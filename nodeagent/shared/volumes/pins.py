@@ -1,0 +1,82 @@
+"""The constraint that pins a service to its volume, and the other constraints that may conflict."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Sequence
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, parse_constraints
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.backup_volumes import single_volumes
+from nodeagent.shared.records.volume_records import location_constraint
+from nodeagent.shared.volumes.mounts import is_concurrent, local_mounts
+
+MAX_CHOICES = 5  # nodes that are offered
+
+
+def lacks_limit(service: SwarmService) -> bool:
+    """Whether a pinned service still needs `max_replicas_per_node: 1`.
+
+    The pin puts all of its tasks on one node, so that scaling it up would start a second writer.
+    With `start-first`, the limit would keep the new task of every update pending.
+    """
+    is_writer = any(not mount.is_read_only for mount in local_mounts(service))
+    has_limit = service.template.max_replicas_per_node > 0
+    is_exempt = is_concurrent(service) or service.update_order == "start-first"
+    return service.is_replicated and is_writer and not (has_limit or is_exempt)
+
+
+def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode]) -> list[str]:
+    """Return the ready nodes on which all these services could run, if they were not held."""
+    return sorted(
+        node.name
+        for node in nodes
+        if node.state == "ready" and not any(commands_to_admit(each, node) for each in services)
+    )
+
+
+def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint]:
+    """Return the owner's constraints that a node would not meet even if it had the volumes."""
+    ours = {holds.constraint(service.name), *map(location_constraint, single_volumes(service))}
+    return [
+        each
+        for each in parse_constraints(service.template)
+        if not each.is_met_by(node) and each.text.replace(" ", "") not in ours
+    ]
+
+
+def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str) -> str:
+    """Return the command that replaces these constraints with `pin`, which may be ""."""
+    words = ["docker", "service", "update", "--detach"]
+    words += [word for each in unmet for word in ("--constraint-rm", each.text)]
+    if pin and pin not in service.template.constraints:
+        words += ["--constraint-add", pin]
+    return one_line(shlex.join([*words, service.name]))
+
+
+def stack_file_advice(service: str, replaced: Sequence[str], pin: str) -> str:
+    change = f"replace the constraint {' and '.join(replaced)} with" if replaced else "add"
+    return one_line(f"in the stack file of {service}, {change} this constraint: {pin}")
+
+
+def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
+    """Return the commands that allow a service to run on the node with its volumes."""
+    commands, others = [], []
+    for each in unmet_constraints(service, node):
+        if each.key.startswith(NODE_LABELS) and each.wants_equal:
+            label = f"{each.key.removeprefix(NODE_LABELS)}={each.value}"
+            commands.append(_update_node(node, "--label-add", label))
+        else:
+            others.append(each)
+    if others:
+        pin = "".join(map(location_constraint, single_volumes(service)[:1]))
+        commands.append(pin_command(service, others, pin))
+    if node.availability != "active":
+        commands.append(_update_node(node, "--availability", "active"))
+    return commands
+
+
+def _update_node(node: SwarmNode, *options: str) -> str:
+    return one_line(shlex.join(["docker", "node", "update", *options, node.hostname]))
