@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 
 if TYPE_CHECKING:
     from nodeagent.shared.records.volume_records import VolumeRestore
+
+_REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
+_REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
 
 
 @frozen_dataclass
@@ -22,6 +27,7 @@ class SwarmListing:
     services: Sequence[SwarmService]
     tasks: Sequence[SwarmTask]
     nodes: Sequence[SwarmNode]
+    networks: Sequence[JsonObject] = ()  # `read` leaves them out
 
     @classmethod
     def read(cls, host: Host) -> SwarmListing:
@@ -42,8 +48,38 @@ class SwarmListing:
             (each for each in self.nodes if (each.name, each.state) == (name, "ready")), None
         )
 
+    def node(self, node_id: str) -> SwarmNode:
+        """Return a node; a placeholder that is down if it has been removed."""
+        return self._nodes_by_id.get(node_id, _REMOVED_NODE)
+
+    def node_of(self, task: SwarmTask) -> SwarmNode:
+        return self.node(task.node_id)
+
+    def service_of(self, task: SwarmTask) -> SwarmService:
+        return self._services_by_id.get(task.service_id, _REMOVED_SERVICE)
+
+    def is_running(self, task: SwarmTask) -> bool:
+        """Whether a task is running. Its state alone stays `running` when its node goes down."""
+        return task.is_running and self.node_of(task).state != "down"
+
+    def tasks_on(self, node: SwarmNode) -> list[SwarmTask]:
+        """Return the tasks that hold ports and reservations on a node."""
+        return [task for task in self._tasks_by_node[node.id] if task.state in ON_NODE_STATES]
+
+    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
+        """Return a service's tasks, the oldest first; of a job, those of its last run."""
+        tasks = self.all_tasks_of(service)
+        of_last_run = [task for task in tasks if task.job_iteration == service.job_iteration]
+        return sorted(of_last_run, key=lambda task: task.created_at)
+
+    def slots_of(self, service: SwarmService) -> list[list[SwarmTask]]:
+        """Return a service's tasks, grouped by replica (by node if global), the oldest first."""
+        tasks = self.tasks_of(service)
+        slots = _grouped(tasks, lambda task: task.node_id if service.is_global else str(task.slot))
+        return list(slots.values())
+
     def all_tasks_of(self, service: SwarmService) -> list[SwarmTask]:
-        return self._tasks_by_service.get(service.id, [])
+        return self._tasks_by_service[service.id]
 
     def assigned_tasks(self, service: SwarmService) -> list[SwarmTask]:
         """Return the service's tasks that have a node and are still meant to run."""
@@ -58,8 +94,26 @@ class SwarmListing:
         return [node for node in self.nodes if node.id in ids and node.state == "ready"]
 
     @cached_property
-    def _tasks_by_service(self) -> dict[str, list[SwarmTask]]:
-        tasks: dict[str, list[SwarmTask]] = {}
-        for task in self.tasks:
-            tasks.setdefault(task.service_id, []).append(task)
-        return tasks
+    def _nodes_by_id(self) -> dict[str, SwarmNode]:
+        return {node.id: node for node in self.nodes}
+
+    @cached_property
+    def _services_by_id(self) -> dict[str, SwarmService]:
+        return {service.id: service for service in self.services}
+
+    @cached_property
+    def _tasks_by_service(self) -> defaultdict[str, list[SwarmTask]]:
+        return _grouped(self.tasks, lambda task: task.service_id)
+
+    @cached_property
+    def _tasks_by_node(self) -> defaultdict[str, list[SwarmTask]]:
+        return _grouped(self.tasks, lambda task: task.node_id)
+
+
+def _grouped(
+    tasks: Iterable[SwarmTask], key: Callable[[SwarmTask], str]
+) -> defaultdict[str, list[SwarmTask]]:
+    groups = defaultdict(list)
+    for task in tasks:
+        groups[key(task)].append(task)
+    return groups

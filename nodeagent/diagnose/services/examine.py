@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from nodeagent.agent.features.service_failures.tasks import SwarmIndex, read_swarm_state
+from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_object
@@ -463,7 +463,7 @@ def examine_moves(context: Context, services: Sequence[SwarmService]) -> Iterato
     if not with_data:
         return
     now = context.probes.clock()["now"]
-    swarm = SwarmIndex(read_swarm_state(partial(query_engine, context), services, with_data, now))
+    swarm = read_swarm_state(partial(query_engine, context), services, with_data, now).swarm
     for service in with_data:
         left = find_left_data(service, swarm.tasks_of(service), swarm.nodes)
         if left and (mounts := local_mounts(service, read_shared_storage(context, [left.home]))):

@@ -25,7 +25,6 @@ from nodeagent.agent.features.service_failures.records import (
 from nodeagent.agent.features.service_failures.tasks import (
     LONG_DELAY_S,
     STABLE_S,
-    SwarmIndex,
     unresolved_failures,
     waits_for_next_period,
 )
@@ -57,6 +56,7 @@ from nodeagent.shared.findings import Severity
 from nodeagent.shared.fixes import Fix
 from nodeagent.shared.records.kv_keys import is_name
 from nodeagent.shared.service_state import SHORT_RUN_S
+from nodeagent.shared.swarm_listing import SwarmListing
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
@@ -68,11 +68,10 @@ def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[Servi
 
     Persistent failures come first. They are sorted by severity, and causes before their effects.
     """
-    swarm = SwarmIndex(state)
     failures = []
-    for service in swarm.services.values():
+    for service in state.swarm.services:
         if service.name in names:
-            failures += _explain_service(swarm, service)
+            failures += _explain_service(state, service)
     return sorted(
         failures,
         key=lambda each: (
@@ -84,42 +83,42 @@ def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[Servi
     )
 
 
-def _explain_service(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
+def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return the persistent failures of a service, or else its first transient failure."""
     failures = [
-        *_explain_restarts(swarm, service),
-        *_explain_abandoned_slots(swarm, service),
-        *_explain_tasks_not_running(swarm, service),
-        *_explain_global_without_node(swarm, service),
+        *_explain_restarts(state, service),
+        *_explain_abandoned_slots(state, service),
+        *_explain_tasks_not_running(state, service),
+        *_explain_global_without_node(state, service),
     ]
     if service.is_paused:
-        failures = _explain_paused_update(swarm, service, failures)
+        failures = _explain_paused_update(state, service, failures)
     elif service.was_rolled_back_by_swarm:
-        failures += _explain_rollback(swarm, service)
+        failures += _explain_rollback(state, service)
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
 
 
-def _explain_tasks_not_running(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
+def _explain_tasks_not_running(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the tasks that have not reached the state `running` yet."""
     lasting = []
     transient = []
     explained_pending = set()
-    for slot in swarm.slots_of(service):
+    for slot in state.swarm.slots_of(service):
         task = next((each for each in reversed(slot) if each.is_active), None)
-        if task is None or swarm.is_running(task) or waits_for_next_period(service, task):
+        if task is None or state.swarm.is_running(task) or waits_for_next_period(service, task):
             continue
-        age_s = swarm.now - task.created_at
+        age_s = state.now - task.created_at
         if task.state != "pending":
-            explanation, limit_s = _explain_waiting_task(swarm, service, task)
-            is_transient = swarm.now - task.updated_at < limit_s
+            explanation, limit_s = _explain_waiting_task(state.swarm, service, task)
+            is_transient = state.now - task.updated_at < limit_s
         elif task.node_id not in explained_pending:
-            explanation, limit_s = scheduler.explain_pending_task(swarm, service, slot, task)
+            explanation, limit_s = scheduler.explain_pending_task(state.swarm, service, slot, task)
             is_transient = age_s < limit_s
             explained_pending.add(task.node_id)  # all replicas without a node have the same reason
         else:
             continue
         failure = ServiceFailure(
-            service=service.name, symptom=_symptom(swarm, service), explanation=explanation
+            service=service.name, symptom=_symptom(state.swarm, service), explanation=explanation
         )
         if not is_transient:
             lasting.append(failure)
@@ -130,11 +129,13 @@ def _explain_tasks_not_running(swarm: SwarmIndex, service: SwarmService) -> list
     return _merge_nodes(lasting or transient)
 
 
-def _explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
-    has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
-    if not service.is_global or has_tasks or scheduler.usable_nodes(swarm, service):
+def _explain_global_without_node(
+    state: SwarmSnapshot, service: SwarmService
+) -> list[ServiceFailure]:
+    has_tasks = any(service.is_job or task.is_wanted for task in state.swarm.tasks_of(service))
+    if not service.is_global or has_tasks or scheduler.usable_nodes(state.swarm, service):
         return []
-    explanation = scheduler.explain_global_without_node(swarm, service)
+    explanation = scheduler.explain_global_without_node(state.swarm, service)
     if explanation is None:
         return []
     # A global service runs where a node suits it, which may be nowhere. Whoever drains a node
@@ -150,7 +151,7 @@ def _explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> li
     return [failure]
 
 
-def _symptom(swarm: SwarmIndex, service: SwarmService) -> str:
+def _symptom(swarm: SwarmListing, service: SwarmService) -> str:
     if service.is_job:
         return "is a job that does not start"
     slots = swarm.slots_of(service)
@@ -172,12 +173,12 @@ def _symptom(swarm: SwarmIndex, service: SwarmService) -> str:
 # The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go.
 
 
-def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
+def _explain_restarts(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas whose tasks end and are restarted, one for each kind."""
     looping: list[SwarmTask] = []
     isolated: list[SwarmTask] = []
-    for slot in swarm.slots_of(service):
-        ended = unresolved_failures(service, slot, swarm.now)
+    for slot in state.swarm.slots_of(service):
+        ended = unresolved_failures(service, slot, state.now)
         if not ended:
             continue
         successor = slot[-1] if slot[-1].is_active else None
@@ -186,7 +187,7 @@ def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceF
         else:
             is_loop = len(ended) > 1 or service.template.restart_delay_s >= LONG_DELAY_S
         (looping if is_loop else isolated).extend(ended)
-    failures = _explain_tasks(swarm, service, looping or isolated, "has tasks that keep ending")
+    failures = _explain_tasks(state, service, looping or isolated, "has tasks that keep ending")
     if not service.ports:
         failures = _without_completed_work(service, failures, looping or isolated)
     if not looping:
@@ -217,9 +218,9 @@ def _without_completed_work(
     return remaining
 
 
-def _explain_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
+def _explain_abandoned_slots(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas that the restart policy leaves without a task."""
-    last_tasks = _last_tasks_of_abandoned_slots(swarm, service)
+    last_tasks = _last_tasks_of_abandoned_slots(state.swarm, service)
     failed = [task for task in last_tasks if task.state in ("failed", "rejected")]
     completed = [task for task in last_tasks if task.state == "complete"]
     stopped = [task for task in last_tasks if not task.has_ended]
@@ -232,12 +233,12 @@ def _explain_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[S
         failed += completed
     symptom = "is a failed job that is not restarted" if service.is_job else "is not restarted"
     failures = []
-    for failure in _explain_tasks(swarm, service, failed, f"{symptom}, since {policy}"):
+    for failure in _explain_tasks(state, service, failed, f"{symptom}, since {policy}"):
         failures.append(_with_next_attempt(service, failure))
     if completed and service.template.restart_condition == "on-failure":
-        failures.append(_explain_completed(swarm, service, completed))
+        failures.append(_explain_completed(state, service, completed))
     if stopped:
-        nodes = sorted({swarm.node_of(task).name for task in stopped})
+        nodes = sorted({state.swarm.node_of(task).name for task in stopped})
         explanation = Explanation(
             kind="not-restarted",
             cause=f"its task ended when {join_names(nodes)} was drained or down, and {policy}",
@@ -269,7 +270,7 @@ def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> Servic
     return replace(failure, explanation=explanation)
 
 
-def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[SwarmTask]:
+def _last_tasks_of_abandoned_slots(swarm: SwarmListing, service: SwarmService) -> list[SwarmTask]:
     """Return the last task of each empty slot, except those left by scaling down or a drain."""
     if service.template.restart_condition == "any" and not service.template.max_restarts:
         return []
@@ -295,10 +296,10 @@ def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> 
 
 
 def _explain_completed(
-    swarm: SwarmIndex, service: SwarmService, tasks: Sequence[SwarmTask]
+    state: SwarmSnapshot, service: SwarmService, tasks: Sequence[SwarmTask]
 ) -> ServiceFailure:
     """Without a published port, the program may be meant to run only once."""
-    nodes = sorted({swarm.node_of(task).name for task in tasks})
+    nodes = sorted({state.swarm.node_of(task).name for task in tasks})
     has_run_long = any(task.lifetime_s > STABLE_S for task in tasks)
     severity: Severity = "warn" if has_run_long or service.replicas > 1 else "info"
     command = update_command(service.name, "--restart-condition", "any")
@@ -318,34 +319,34 @@ def _explain_completed(
         symptom="is not restarted",
         explanation=explanation,
         severity="fail" if service.ports else severity,
-        log_lines=tuple(swarm.state.log_lines.get(tasks[0].id, ())),
+        log_lines=tuple(state.log_lines.get(tasks[0].id, ())),
     )
 
 
 def _explain_tasks(
-    swarm: SwarmIndex, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
+    state: SwarmSnapshot, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
 ) -> list[ServiceFailure]:
     """Return one failure for each kind of reason for which these tasks have ended.
 
     For each node, the newest task with a report is explained, or else the newest task.
     """
-    reports, log_lines = swarm.state.reports, swarm.state.log_lines
+    reports, log_lines = state.reports, state.log_lines
     by_node = {}
     for task in sorted(
         tasks, key=lambda each: (each.id in reports, each.id in log_lines, each.created_at)
     ):
-        by_node[swarm.node_of(task).name] = task
-    may_roll_back = bool(by_node) and can_roll_back(swarm, service)
+        by_node[state.swarm.node_of(task).name] = task
+    may_roll_back = bool(by_node) and can_roll_back(state.swarm, service, state.now)
     failures = []
     for name, task in sorted(by_node.items()):
         failed = FailedTask(
             service=service,
             task=task,
-            node=swarm.node_of(task),
+            node=state.swarm.node_of(task),
             report=reports.get(task.id),
             log_lines=log_lines.get(task.id, ()),
             can_roll_back=may_roll_back,
-            services=list(swarm.services.values()),
+            services=state.swarm.services,
         )
         failure = ServiceFailure(
             service=service.name,
@@ -391,14 +392,14 @@ _NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
 
 
 def _explain_paused_update(
-    swarm: SwarmIndex, service: SwarmService, failures: Sequence[ServiceFailure]
+    state: SwarmSnapshot, service: SwarmService, failures: Sequence[ServiceFailure]
 ) -> list[ServiceFailure]:
     """Return the failures of a service whose update is paused, given those of its tasks."""
     action = "rollback" if service.update_state == "rollback_paused" else "update"
     symptom = f"has a paused {action}"
     has_old_tasks = any(
         task.is_active and not task.template.is_same_as(service.template, but_for="Placement")
-        for task in swarm.tasks_of(service)
+        for task in state.swarm.tasks_of(service)
     )
     lasting = [failure for failure in failures if not failure.is_transient]
     if lasting:
@@ -406,22 +407,25 @@ def _explain_paused_update(
             replace(
                 failure,
                 symptom=f"{symptom}, and {failure.symptom}",
-                explanation=_with_end_of_pause(swarm, service, failure.explanation, has_old_tasks),
+                explanation=_with_end_of_pause(state, service, failure.explanation, has_old_tasks),
             )
             for failure in lasting
         ]
     if not has_old_tasks:
         return list(failures)  # nothing is left to update
     ended = [
-        task for task in swarm.tasks_of(service) if task.has_ended and service.is_current(task)
+        task
+        for task in state.swarm.tasks_of(service)
+        if task.has_ended and service.is_current(task)
     ]
-    found = _explain_tasks(swarm, service, ended, symptom) or [
+    found = _explain_tasks(state, service, ended, symptom) or [
         _without_history(service, "update-paused", symptom)
     ]
     has_recovered = not failures and any(
-        swarm.is_running(task) and service.is_current(task) for task in swarm.tasks_of(service)
+        state.swarm.is_running(task) and service.is_current(task)
+        for task in state.swarm.tasks_of(service)
     )
-    explanation = _with_end_of_pause(swarm, service, found[0].explanation, has_old_tasks)
+    explanation = _with_end_of_pause(state, service, found[0].explanation, has_old_tasks)
     if has_recovered:
         advice = f"a later task of the new spec runs; the fix resumes the {action}"
         explanation = replace(
@@ -433,30 +437,30 @@ def _explain_paused_update(
 
 
 def _with_end_of_pause(
-    swarm: SwarmIndex, service: SwarmService, explanation: Explanation, has_old_tasks: bool
+    state: SwarmSnapshot, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
     """Make sure that the fix ends the pause. Any update does, even if it changes nothing."""
-    if not explanation.fix and can_roll_back(swarm, service):
+    if not explanation.fix and can_roll_back(state.swarm, service, state.now):
         return replace(explanation, fix=(rollback_command(service.name),))
     if explanation.fix and has_old_tasks:
         return with_new_tasks(service, explanation)
     return explanation
 
 
-def _explain_rollback(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
+def _explain_rollback(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return why the Swarm has recently rolled an update back, if it has."""
     completed_at = service.update_completed_at
     is_over = service.update_state == "rollback_completed"
-    if is_over and swarm.now - completed_at > ROLLBACK_SHOWN_S:
+    if is_over and state.now - completed_at > ROLLBACK_SHOWN_S:
         return []
     started_at = service.update_started_at
     ended = [
         task
-        for task in swarm.tasks_of(service)
+        for task in state.swarm.tasks_of(service)
         if task.has_ended and task.created_at >= started_at and not service.is_current(task)
     ]
     symptom = "was rolled back to its previous spec, because its update failed"
-    found = _explain_tasks(swarm, service, ended, symptom) or [
+    found = _explain_tasks(state, service, ended, symptom) or [
         _without_history(service, "update-rolled-back", symptom)
     ]
     failures = []
@@ -491,7 +495,7 @@ RESERVED_ADDRESSES = 3  # of a subnet: the network's own, the gateway's, and the
 
 
 def _explain_waiting_task(
-    swarm: SwarmIndex, service: SwarmService, task: SwarmTask
+    swarm: SwarmListing, service: SwarmService, task: SwarmTask
 ) -> tuple[Explanation, float]:
     """Return what a task waits for, and for how many seconds that wait is normal."""
     if task.state == "new":
@@ -524,7 +528,7 @@ def _explain_waiting_task(
     return explanation, limit_s
 
 
-def _explain_starting_task(swarm: SwarmIndex, task: SwarmTask) -> tuple[Explanation, float]:
+def _explain_starting_task(swarm: SwarmListing, task: SwarmTask) -> tuple[Explanation, float]:
     """A task with a health check is `starting` until that has passed."""
     node = swarm.node_of(task).name
     check = task.template.health_check
@@ -555,10 +559,10 @@ def _explain_starting_task(swarm: SwarmIndex, task: SwarmTask) -> tuple[Explanat
     return explanation, limit_s
 
 
-def _explain_new_task(swarm: SwarmIndex, service: SwarmService) -> Explanation:
+def _explain_new_task(swarm: SwarmListing, service: SwarmService) -> Explanation:
     """Name the fullest of a service's networks: the allocator writes its error only to its log."""
     look = on_server("journalctl -u docker.service -n 50 --no-pager --grep alloc")
-    networks = [each for each in swarm.state.networks if _is_attached(service, each)]
+    networks = [each for each in swarm.networks if _is_attached(service, each)]
     networks = [each for each in networks if _count_addresses(each)]
     if not networks:
         return Explanation(
@@ -609,11 +613,11 @@ def _count_addresses(network: JsonObject) -> int:
     return count
 
 
-def _holders(swarm: SwarmIndex, network: JsonObject) -> Counter[str]:
+def _holders(swarm: SwarmListing, network: JsonObject) -> Counter[str]:
     """Return how many of a network's addresses are used by each service, and by the nodes."""
     holders: Counter[str] = Counter()
     node_ids = set()
-    for service in swarm.services.values():
+    for service in swarm.services:
         if not _is_attached(service, network):
             continue
         tasks = [task for task in swarm.tasks_of(service) if task.is_active and task.state != "new"]

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.tasks import SwarmIndex
 from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.services.failures import (
     MAX_NAMES,
@@ -40,6 +39,7 @@ from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import local_mounts
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
@@ -52,7 +52,7 @@ Refusals = dict[str, list[Obstacle]]  # by the node's id
 
 
 def explain_pending_task(
-    swarm: SwarmIndex, service: SwarmService, slot: Sequence[SwarmTask], task: SwarmTask
+    swarm: SwarmListing, service: SwarmService, slot: Sequence[SwarmTask], task: SwarmTask
 ) -> tuple[Explanation, float]:
     """Return why a task is pending, and for how many seconds that is normal."""
     nodes = [swarm.node_of(task)] if task.node_id else swarm.nodes
@@ -86,7 +86,7 @@ def explain_pending_task(
     return replace(explanation, evidence=evidence), SETTLE_S if is_settling else RESCHEDULE_S
 
 
-def explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> Explanation | None:
+def explain_global_without_node(swarm: SwarmListing, service: SwarmService) -> Explanation | None:
     """Return why a global service has no task at all; None if it is about to get one."""
     refusals = _apply_filters(swarm, service, swarm.nodes, lambda _: False)
     if not refusals or not all(refusals.values()):
@@ -94,7 +94,9 @@ def explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> Exp
     return _explain_refusals(swarm, service, refusals)
 
 
-def _explain_refusals(swarm: SwarmIndex, service: SwarmService, refusals: Refusals) -> Explanation:
+def _explain_refusals(
+    swarm: SwarmListing, service: SwarmService, refusals: Refusals
+) -> Explanation:
     """Explain by the node that comes closest, and list what is wrong with each of the others."""
     nodes = sorted(
         map(swarm.node, refusals),
@@ -124,7 +126,7 @@ def _explain_refusals(swarm: SwarmIndex, service: SwarmService, refusals: Refusa
 
 
 def _apply_filters(
-    swarm: SwarmIndex,
+    swarm: SwarmListing,
     service: SwarmService,
     nodes: Sequence[SwarmNode],
     counts: Callable[[SwarmTask], bool],
@@ -136,12 +138,12 @@ def _apply_filters(
     }
 
 
-def _first_free_node(swarm: SwarmIndex, refusals: Refusals) -> SwarmNode | None:
+def _first_free_node(swarm: SwarmListing, refusals: Refusals) -> SwarmNode | None:
     return next((swarm.node(id_) for id_, obstacles in refusals.items() if not obstacles), None)
 
 
 def _distance(
-    swarm: SwarmIndex, service: SwarmService, node: SwarmNode, obstacles: Sequence[Obstacle]
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode, obstacles: Sequence[Obstacle]
 ) -> tuple[int, ...]:
     """Return a key that sorts first the node on which the owner most likely wants the task."""
     kinds = (*PREFERRED_KINDS, obstacles[0].kind)
@@ -177,7 +179,7 @@ def _explain_start_first(service: SwarmService, node: SwarmNode, obstacle: Obsta
 
 
 def _explain_stopping_task(
-    swarm: SwarmIndex, node: SwarmNode, obstacle: Obstacle
+    swarm: SwarmListing, node: SwarmNode, obstacle: Obstacle
 ) -> tuple[Explanation, float]:
     stopping = [task for task in swarm.tasks_on(node) if not task.is_wanted]
     grace_s = max(task.template.stop_grace_period_s for task in stopping) or DEFAULT_STOP_GRACE_S
@@ -216,7 +218,7 @@ def _explain_without_obstacle(service: SwarmService, task: SwarmTask) -> tuple[E
     return explanation, SETTLE_S
 
 
-def _is_drain_move(swarm: SwarmIndex, task: SwarmTask, predecessors: Sequence[SwarmTask]) -> bool:
+def _is_drain_move(swarm: SwarmListing, task: SwarmTask, predecessors: Sequence[SwarmTask]) -> bool:
     """Whether a drain has created the task: it undoes its update if no node suits."""
     return any(
         CORDON_LABEL in swarm.node_of(old).labels
@@ -235,7 +237,7 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # all that the schedule
 
 
 def _find_obstacles(
-    swarm: SwarmIndex, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> list[Obstacle]:
     """Return everything that keeps the service off a node that runs the tasks `neighbours`."""
     return [
@@ -249,7 +251,7 @@ def _find_obstacles(
     ]
 
 
-def usable_nodes(swarm: SwarmIndex, service: SwarmService) -> list[SwarmNode]:
+def usable_nodes(swarm: SwarmListing, service: SwarmService) -> list[SwarmNode]:
     """Return the nodes that take tasks and meet the service's constraints."""
     available = [node for node in swarm.nodes if not any(_check_readiness(node))]
     return [node for node in available if meets_constraints(service.template, node)]
@@ -303,7 +305,9 @@ def _read_platform(platform: Platform) -> tuple[str, str]:
     return platform.os, ARCHITECTURES.get(platform.architecture, platform.architecture)
 
 
-def _check_plugins(swarm: SwarmIndex, service: SwarmService, node: SwarmNode) -> Iterator[Obstacle]:
+def _check_plugins(
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode
+) -> Iterator[Obstacle]:
     for kind, name in sorted(_required_plugins(swarm, service)):
         installed = [each.name for each in node.description.plugins if each.kind == kind]
         if name in installed or f"{name}:latest" in installed or not installed:
@@ -322,13 +326,13 @@ def _check_plugins(swarm: SwarmIndex, service: SwarmService, node: SwarmNode) ->
         )
 
 
-def _required_plugins(swarm: SwarmIndex, service: SwarmService) -> set[tuple[str, str]]:
+def _required_plugins(swarm: SwarmListing, service: SwarmService) -> set[tuple[str, str]]:
     """Return the type and name of each driver that a service names."""
     required = {("Log", service.template.log_driver)}
     for mount in service.template.mounts:
         required.add(("Volume", mount.driver))
     targets = [each.network_id for each in service.template.networks]
-    for network in swarm.state.networks:
+    for network in swarm.networks:
         if network.get("Id") in targets:
             required.add(("Network", network.get("Driver", "")))
     required -= {("Log", "none"), ("Volume", "local")}
@@ -345,7 +349,7 @@ def _host_ports(ports: Sequence[Port]) -> set[str]:
 
 
 def _check_host_ports(
-    swarm: SwarmIndex, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
     wanted = _host_ports(service.ports)
     holders: dict[str, set[str]] = {}
@@ -380,7 +384,7 @@ def _count_nodes(count: int) -> str:
 
 
 def _check_max_replicas(
-    swarm: SwarmIndex, service: SwarmService, neighbours: Sequence[SwarmTask]
+    swarm: SwarmListing, service: SwarmService, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
     limit = service.template.max_replicas_per_node
     own_tasks = [task for task in neighbours if task.service_id == service.id and task.is_wanted]
@@ -413,7 +417,7 @@ def _format_amount(resource: str, amount: int) -> str:
 
 
 def _check_resources(
-    swarm: SwarmIndex, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
     totals = _amounts(node.description.resources)
     for resource, wanted in (+_amounts(service.template.reservations)).items():
@@ -450,7 +454,7 @@ def _check_resources(
 
 
 def _unmet_constraints(
-    swarm: SwarmIndex, service: SwarmService, node: SwarmNode
+    swarm: SwarmListing, service: SwarmService, node: SwarmNode
 ) -> Iterator[Obstacle]:
     """Yield an obstacle for each constraint of a service that a node does not meet."""
     for constraint in parse_constraints(service.template):
@@ -492,7 +496,7 @@ def _describe_value(constraint: Constraint, node: SwarmNode) -> str:
     )
 
 
-def _notes(swarm: SwarmIndex, service: SwarmService) -> Iterator[str]:
+def _notes(swarm: SwarmListing, service: SwarmService) -> Iterator[str]:
     yield "to run it, correct the constraint in its stack file, or give it a node that meets it"
     earlier_nodes = [swarm.node_of(task).name for task in swarm.tasks_of(service) if task.node_id]
     if earlier_nodes:

@@ -10,7 +10,7 @@ from string import Template
 from typing import Any
 
 from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
-from nodeagent.agent.features.service_failures.tasks import STABLE_S, SwarmIndex
+from nodeagent.agent.features.service_failures.tasks import STABLE_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.facts import innermost_error
@@ -25,6 +25,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import Fix, node_place
+from nodeagent.shared.swarm_listing import SwarmListing
 
 DIAGNOSE = "nodeagent diagnose"
 MAX_ERROR_IN_CAUSE = 160
@@ -209,7 +210,7 @@ def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str)
     return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
 
 
-def can_roll_back(swarm: SwarmIndex, service: SwarmService) -> bool:
+def can_roll_back(swarm: SwarmListing, service: SwarmService, now: float) -> bool:
     """Whether a recent update caused the failure, and the previous spec is not known to fail."""
     previous = service.previous_template
     if not previous or service.is_rolled_back:
@@ -217,7 +218,7 @@ def can_roll_back(swarm: SwarmIndex, service: SwarmService) -> bool:
     if previous.is_same_as(service.template, but_for="ForceUpdate"):
         return False  # it was scaled, restarted, or moved by a drain
     updated_at = service.update_started_at or service.updated_at
-    if swarm.now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
+    if now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
         return False
     current = filter(service.is_current, swarm.tasks_of(service))
     if any(task.has_run and task.lifetime_s > STABLE_S for task in current):

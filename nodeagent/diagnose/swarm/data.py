@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from nodeagent.agent.features.service_failures.tasks import SwarmIndex, read_swarm_state
+from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.agent.steps.disruption import parse_local_data
 from nodeagent.core import json_records, paths
 from nodeagent.core.quantities import format_duration
@@ -146,9 +146,7 @@ def _data_problems(context: Context) -> list[JsonObject]:
     if context.spec is None or not with_volumes:
         return []
     query, keys = partial(query_engine, context), KvKeys(context.spec.key_prefix)
-    swarm = SwarmIndex(
-        read_swarm_state(query, services, with_volumes, context.probes.clock()["now"])
-    )
+    swarm = read_swarm_state(query, services, with_volumes, context.probes.clock()["now"]).swarm
     tasks = [task for service in with_volumes for task in swarm.tasks_of(service)]
     listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}

@@ -34,7 +34,6 @@ from nodeagent.agent.features.service_failures.records import (
     parse_legacy_record,
 )
 from nodeagent.agent.features.service_failures.tasks import (
-    SwarmIndex,
     is_settled,
     is_suspect,
     list_services,
@@ -203,22 +202,22 @@ class FailurePublisher:
         unhealthy: list[SwarmService] = []
         if suspects:
             query, now = self.host.engine.query, self.host.clock.now()
-            swarm = SwarmIndex(read_swarm_state(query, services, suspects, now))
+            state = read_swarm_state(query, services, suspects, now)
             unhealthy = [
                 service
                 for service in suspects
-                if service.name in before.service_names or not looks_healthy(swarm, service)
+                if service.name in before.service_names or not looks_healthy(state, service)
             ]
         if not unhealthy:
             self._symptoms, self._explain_due_at = set(), math.inf
             return FailureRecord()
-        symptoms = _list_symptoms(swarm, unhealthy) | {("answered", each) for each in reports}
+        symptoms = _list_symptoms(state, unhealthy) | {("answered", each) for each in reports}
         if not self._is_time_to_explain(symptoms, before):
             return None
-        state = with_reports(swarm.state, reports)
+        state = with_reports(state, reports)
         failures = _explain(ExplanationRequest([service.name for service in unhealthy], state))
         failing = {failure.service for failure in failures}
-        requests = _choose_requests(swarm, failing, before.requests)
+        requests = _choose_requests(state, failing, before.requests)
         record = FailureRecord(failures=failures, requests=requests)
         return replace(record, published=_digests(record, before, unhealthy, reports))
 
@@ -299,38 +298,38 @@ USUAL_START_S = 20.0  # `diagnose` does not report a younger task that has no er
 LOOP_LENGTH = 3  # more consecutive failures do not change the explanation
 
 
-def looks_healthy(swarm: SwarmIndex, service: SwarmService) -> bool:
+def looks_healthy(state: SwarmSnapshot, service: SwarmService) -> bool:
     """Whether each replica is running or starting normally, so there is nothing to explain."""
-    slots = swarm.slots_of(service)
+    slots = state.swarm.slots_of(service)
     if service.is_global and not slots:
-        return not any(meets_constraints(service.template, node) for node in swarm.nodes)
+        return not any(meets_constraints(service.template, node) for node in state.swarm.nodes)
     if not slots or service.is_paused or service.was_rolled_back_by_swarm:
         return False
     for slot in slots:
-        is_as_usual = _runs_or_starts(swarm, slot[-1]) or waits_for_next_period(service, slot[-1])
-        if not is_as_usual or unresolved_failures(service, slot, swarm.now):
+        is_as_usual = _runs_or_starts(state, slot[-1]) or waits_for_next_period(service, slot[-1])
+        if not is_as_usual or unresolved_failures(service, slot, state.now):
             return False
     return True
 
 
-def _runs_or_starts(swarm: SwarmIndex, task: SwarmTask) -> bool:
-    is_young = swarm.now - task.created_at < USUAL_START_S
-    return swarm.is_running(task) or (task.is_active and is_young and not task.error)
+def _runs_or_starts(state: SwarmSnapshot, task: SwarmTask) -> bool:
+    is_young = state.now - task.created_at < USUAL_START_S
+    return state.swarm.is_running(task) or (task.is_active and is_young and not task.error)
 
 
-def _list_symptoms(swarm: SwarmIndex, services: Sequence[SwarmService]) -> set[Hashable]:
+def _list_symptoms(state: SwarmSnapshot, services: Sequence[SwarmService]) -> set[Hashable]:
     """Return the values on which these services' reason codes depend, other than the time.
 
     The values are only compared. An unchanged crash loop adds no value, and neither does a task
     that starts without an error.
     """
     symptoms: set[Hashable] = {frozenset(service.id for service in services)}
-    for node in swarm.nodes:
+    for node in state.swarm.nodes:
         symptoms.add((node.id, node.state, node.availability, frozenset(node.labels.items())))
     for service in services:
         troubles: set[Hashable] = set()  # a single value, so that a recovery is also new
-        for slot in swarm.slots_of(service):
-            ended = unresolved_failures(service, slot, swarm.now)
+        for slot in state.swarm.slots_of(service):
+            ended = unresolved_failures(service, slot, state.now)
             troubles.add(min(len(ended), LOOP_LENGTH) or slot[-1].error)
             symptoms.update(failure_signature(task) for task in slot if task.has_ended)
         has_recovered = is_settled(service) and troubles == {""}
@@ -370,7 +369,7 @@ def ended_tasks(state: SwarmSnapshot, service_id: str = "") -> list[SwarmTask]:
 
 
 def _choose_requests(
-    swarm: SwarmIndex, failing: Collection[str], earlier: Sequence[ReportRequest]
+    state: SwarmSnapshot, failing: Collection[str], earlier: Sequence[ReportRequest]
 ) -> tuple[ReportRequest, ...]:
     """Return the requests for the `failing` services, taking one from each service in turn.
 
@@ -378,8 +377,8 @@ def _choose_requests(
     after another would change the record each time.
     """
     by_service = [
-        _service_requests(swarm, service, earlier)
-        for service in swarm.services.values()
+        _service_requests(state, service, earlier)
+        for service in state.swarm.services
         if service.name in failing
     ]
     by_service.sort(key=lambda requests: [request.service for request in requests])
@@ -390,12 +389,12 @@ def _choose_requests(
 
 
 def _service_requests(
-    swarm: SwarmIndex, service: SwarmService, earlier: Sequence[ReportRequest]
+    state: SwarmSnapshot, service: SwarmService, earlier: Sequence[ReportRequest]
 ) -> list[ReportRequest]:
     name, version = service.name, service.version
     newest: dict[str, ReportRequest] = {}
-    for task in ended_tasks(swarm.state, service.id):
-        node = short_hostname(swarm.node_of(task).description.hostname)
+    for task in ended_tasks(state, service.id):
+        node = short_hostname(state.swarm.node_of(task).description.hostname)
         if not _NODE_NAME.fullmatch(node):
             continue
         request = ReportRequest(

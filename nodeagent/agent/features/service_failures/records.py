@@ -11,13 +11,17 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
+from functools import cached_property
 from typing import Annotated, Any, Literal
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import is_secret_name, safe_line, shorten
 from nodeagent.machine.model import FileStatus, JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.kv_keys import Name, to_json
+from nodeagent.shared.swarm_listing import SwarmListing
 
 EXPIRY_S = 600.0  # an older record is ignored
 
@@ -231,6 +235,17 @@ class SwarmSnapshot:
     reports: Mapping[str, TaskReport] = field(default_factory=dict)  # by the task's id
     # The last lines, by task id.
     log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @cached_property
+    def swarm(self) -> SwarmListing:
+        """The parsed objects. The nodes are sorted by name, and each has one."""
+        nodes = [
+            replace(node, name=node.name or node.id) for node in map(SwarmNode.from_api, self.nodes)
+        ]
+        nodes.sort(key=lambda node: (node.name, node.id))
+        tasks = {task.id: task for task in map(SwarmTask, self.tasks)}
+        services = [SwarmService(each) for each in self.services]
+        return SwarmListing(services, list(tasks.values()), nodes, self.networks)
 
 
 @frozen_dataclass

@@ -12,7 +12,6 @@ import pytest
 from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.publish import looks_healthy
 from nodeagent.agent.features.service_failures.records import SwarmSnapshot
-from nodeagent.agent.features.service_failures.tasks import SwarmIndex
 from nodeagent.diagnose.services import failing
 from nodeagent.diagnose.services.failing import explain_services
 from nodeagent.diagnose.services.failures import Explanation, FailedTask, ServiceFailure
@@ -475,8 +474,8 @@ def test_a_fault_is_named_with_its_fix(story: str) -> None:
 
 @pytest.mark.parametrize("story", FAULTS)
 def test_the_agent_notices_each_fault_that_diagnose_names(story: str) -> None:
-    swarm = SwarmIndex(state_of(*FAULTS[story][0]))
-    assert not looks_healthy(swarm, swarm.services["web"])
+    state = state_of(*FAULTS[story][0])
+    assert not looks_healthy(state, state.swarm.by_name["web"])
 
 
 @pytest.mark.parametrize("story", HARMLESS)
