@@ -43,7 +43,7 @@ from nodeagent.agent.departure import (
     start_system_engine,
 )
 from nodeagent.agent.steps import consul_config
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.shared.disruption import (
     Objection,
@@ -51,6 +51,8 @@ from nodeagent.shared.disruption import (
 )
 from nodeagent.shared.records.drain_records import LEAVE, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Grant
+from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.spec.spec import NodeSpec
 
 _LEAVE_ANYWAY = "nodeagent leave --without-quorum"
@@ -124,7 +126,7 @@ def _move_tasks(
     request_entry = state.entry(keys.drain_request(state.node))
     request = DrainRequest(attempt, LEAVE, state.machine, is_forced=is_forced)
     if DrainRequest.parse(request_entry.value) != request:
-        if not state.has_tasks:
+        if not (state.has_tasks or _may_be_in_use(keys, state)):
             return None
         reason = "ask the servers to start this node's tasks on others"
         return change(
@@ -140,6 +142,16 @@ def _move_tasks(
     if answer.state == "stopped":
         return block(answer.message, fix="correct that; or first: nodeagent drain --force")
     return None if answer.state == "done" else wait(answer.message.removeprefix("waiting for "))
+
+
+def _may_be_in_use(keys: KvKeys, state: DepartureState) -> bool:
+    """Whether a move or a restore may be using this node. Its drain then waits for that.
+
+    A worker cannot read their records, but only the work that the servers have given it.
+    """
+    grant = json_records.parse(Grant, state.entry(keys.volume_grant(state.node)).value)
+    has_work = grant is not None and bool(grant.restores or grant.saves)
+    return has_work or state.node in nodes_in_use(keys, state.entries or {})
 
 
 def _stop_agent(state: DepartureState) -> Plan | None:

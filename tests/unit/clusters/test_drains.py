@@ -16,10 +16,11 @@ from nodeagent.agent.features.drain.shutdown import (
     ShutdownDrain,
     request_shutdown_drain,
 )
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Grant, GrantedSave, VolumeRestore, WantedVolume
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 
 KEYS = KvKeys("nodeagent/demo/")
@@ -315,6 +316,39 @@ def test_a_node_leaves_when_its_tasks_run_elsewhere(is_failing: bool) -> None:
     assert cycle.is_blocked if is_failing else cycle.is_ready
     assert worker.systemd.unit(paths.AGENT_UNIT).is_active == is_failing
     assert shop.orchestrator.fewest["web"] == 1
+
+
+@pytest.mark.parametrize("name", ["server12", "worker21"])
+@pytest.mark.parametrize("command", ["drain", "leave"])
+def test_a_node_that_a_restore_is_using_stays_until_that_has_ended(command: str, name: str) -> None:
+    shop = Shop()
+    node, consul = shop[name], shop["server11"].host.consul
+    node.systemd.units[paths.AGENT_UNIT] = Unit("loaded", "active", enabled="enabled")
+    restore = VolumeRestore("r", 0, (WantedVolume("db", {}),), (), source=name, state="copying")
+    consul.transact(Op("set", KEYS.volume_restore("r"), json_records.dump(restore)))
+    if name == "worker21":
+        grant = Grant("", "", {}, {}, saves=(GrantedSave("r", ("db",), "copy"),))
+        consul.transact(Op("set", KEYS.volume_grant(name), json_records.dump(grant)))
+    if command == "drain":
+        shop.drainer(name).request_drain(drain_records.MANUAL, 300, is_forced=False)
+    steps = [leave.leave_step(without_quorum=False)] if command == "leave" else []
+    for _ in range(4):
+        run_cycle(node.spec, node.host, steps, lambda _: None)
+        shop.round()
+    assert_untouched(shop, name)
+    assert f"the restore of db is using {name}" in shop.messages["drain"]
+    consul.transact(Op("delete", KEYS.volume_restore("r")))
+    shop.until(lambda: shop.nodes[name].availability == "drain")
+
+
+def test_a_forced_drain_does_not_wait_for_a_restore() -> None:
+    shop = Shop()
+    restore = VolumeRestore("r", 0, (), (), node="worker21", state="downloading")
+    shop["server11"].host.consul.transact(
+        Op("set", KEYS.volume_restore("r"), json_records.dump(restore))
+    )
+    assert "nodeagent drain --force worker21" in shop.drain("worker21", within_s=0).message
+    assert shop.drain("worker21", is_forced=True).state == "done"
 
 
 # -- balance

@@ -59,6 +59,7 @@ from nodeagent.shared.records.drain_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.spec.spec import NodeSpec
 
@@ -305,6 +306,7 @@ def _swarm_entry_for_request(
 def _collect_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> list[moves.Drain]:
     """Return a `Drain` for each node that has a request or a cordon."""
     requests = _requests_by_swarm_id(spec, cluster)
+    uses = nodes_in_use(KvKeys(spec.key_prefix), cluster.entries) if requests else {}
     drains = []
     for entry in cluster.swarm:
         request = requests.get(entry.id)
@@ -320,6 +322,7 @@ def _collect_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) ->
                     state.now,
                     is_attached,
                     local_data,
+                    uses.get(entry.name, ""),
                 )
             )
     return drains
@@ -387,7 +390,7 @@ def _plan_node(
             yield _uncordon(node)
         return
     if cordon is None:
-        if drain.objection is None:
+        if drain.objection is None and not drain.waits_for_use:
             yield _pause(node, request, drain.now)
         return
     if node.availability != cordon.availability:
@@ -498,6 +501,10 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
     """Return the progress of a drain; None before it has begun."""
     cordon, node = drain.cordon, drain.node
     if cordon is None:
+        if drain.request and drain.waits_for_use:
+            force = f"if that is stuck: sudo nodeagent drain --force {node.name}"
+            message = f"waiting for {node.name}, because {drain.use}; {force}"
+            return DrainStatus(drain.request.id, "moving", message)
         objection = drain.objection
         if drain.request is None or objection is None:
             return None

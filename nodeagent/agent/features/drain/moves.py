@@ -39,6 +39,7 @@ from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MOVE_TIMEOUT_S,
     REBOOT,
+    UPDATE,
     Cordon,
     DrainRequest,
 )
@@ -61,6 +62,7 @@ class Drain:
     now: float  # in s since 1970
     has_attachments: bool  # a standalone container on it is on an overlay network
     local_data: Sequence[LocalData]  # of this node
+    use: str = ""  # which move or restore is using the node
 
     @cached_property
     def cordon(self) -> Cordon | None:
@@ -79,6 +81,13 @@ class Drain:
         if self.node.availability == "drain":
             return None
         return drain_objection(self.local_data, self.node.name, is_forced=self.is_forced)
+
+    @property
+    def waits_for_use(self) -> bool:
+        """Whether it must not begin yet. An update has waited before it took its slot."""
+        if self.request is None or self.request.reason == UPDATE or self.is_forced:
+            return False
+        return bool(self.use) and self.node.availability != "drain"
 
     @property
     def cause(self) -> str:
