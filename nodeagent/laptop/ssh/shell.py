@@ -11,6 +11,7 @@ against a machine that lies is its SSH host key.
 from __future__ import annotations
 
 import contextlib
+import shlex
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
@@ -19,7 +20,7 @@ from typing import IO
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, LoginError, WrongMachine
+from nodeagent.core.errors import HostError, LoginError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -28,6 +29,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import RemoteSession, RemoteShell
 from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import Login, RemoteResult
 from nodeagent.machine.ssh.remote_script import script_for
 
@@ -161,6 +163,23 @@ class CheckedShell:
         """Save the accepted servers' fingerprints, so that the directory accepts no others."""
         if self._learned:
             self._directory.record_fingerprints(self._learned)
+
+    def refuse_unconfirmed_cluster(self) -> None:
+        """Before a change, raise unless the directory or a second machine confirms the keys.
+
+        Without any fingerprints, one wrong login would otherwise decide which cluster is changed.
+        """
+        if self._recorded or not self._expects_keys or len(self._listed) < 2:
+            return
+        witnesses = 0
+        for line in sorted(self._listed, key=lambda each: each.role != "server"):
+            with contextlib.suppress(LoginError, HostKeyMismatch):
+                with self._checked(line.ssh):
+                    witnesses += bool(self._identity(line.ssh).fingerprints)
+            if witnesses == 2:
+                return
+        if self._learned:
+            raise self._unconfirmed_error()
 
     @property
     def _known(self) -> Fingerprints:
@@ -338,6 +357,17 @@ class CheckedShell:
             command = self._directory.command_to_forget_keys()
             other_fixes.append(f"if the cluster was recreated: {command}")
         return self._wrong_cluster_error(login, problem, *other_fixes)
+
+    def _unconfirmed_error(self) -> RefusedError:
+        directory = self._directory
+        key = min(each for each in self._learned if has_key_fingerprint(frozenset({each})))
+        file = shlex.quote(str(directory.fingerprints_file))
+        return RefusedError(
+            f"{directory.path} has neither keys nor fingerprints, and only {self._learned_from} "
+            f"answers, which could be in another cluster of this name. Check its login in "
+            f"{directory.machines_file}. If that is right, run: "
+            f"echo {one_line(shlex.quote(key))} >>{file}"
+        )
 
     def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
         fix = f"correct its line in {self._directory.machines_file}"

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import LoginError, WrongMachine
+from nodeagent.core.errors import LoginError, RefusedError, WrongMachine
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import dump_fingerprints, fingerprints_of_secrets
 from nodeagent.laptop.machines.machine_list import Target
@@ -138,6 +138,16 @@ def test_a_directory_with_security_reaches_no_node_without() -> None:
     server = replace(ALDER, spec="cluster: demo\nsecurity: off", fingerprints=())
     with pytest.raises(WrongMachine, match="which has no security"):
         shell_for(Client({"a": server}), {}).call("a", "reboot", timeout_s=1)
+
+
+def test_a_directory_without_fingerprints_changes_nothing_on_the_word_of_one_machine() -> None:
+    shell_for(Client({"a": ALDER, "b": BIRCH}), {}).refuse_unconfirmed_cluster()
+    with pytest.raises(RefusedError, match="only alder answers") as refusal:
+        shell_for(Client({"a": ALDER}), {}).refuse_unconfirmed_cluster()
+    [line] = re.findall("run: echo '(.*)' >>demo/fingerprints$", str(refusal.value))
+    shell = shell_for(Client({"a": ALDER}), {"fingerprints": f"{line}\n"})
+    shell.refuse_unconfirmed_cluster()
+    shell.call("a", "reboot", timeout_s=1)
 
 
 def test_an_interrupted_bootstrap_reaches_its_new_node_behind_nat() -> None:
