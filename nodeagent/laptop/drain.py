@@ -7,8 +7,10 @@ import re
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.maintenance import wait_until_unused
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
+from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.status import ClusterStatus, find_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -28,14 +30,18 @@ def drain_node(
 
     The node need not be in the list, and need not answer over SSH.
     """
+    cluster.shell.refuse_unconfirmed_cluster()
     server, state = find_server(cluster)
     listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
+    node = _node_name(cluster, state, name, may_be_gone=is_back or is_forced)
+    if not is_back:
+        wait_until_unused(RemoteConsul(cluster, [server]), node, timeout_s, is_forced=is_forced)
     if listed and not (is_back or is_forced):  # a server of an earlier release would not check
         _check_data(cluster, server, listed[0])
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:
         options.append("--force")
-    words = ["drain", *options, _node_name(cluster, state, name, may_be_gone=is_back or is_forced)]
+    words = ["drain", *options, node]
 
     here = cluster.directory.command("drain")
     return follow_command(

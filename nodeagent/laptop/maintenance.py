@@ -4,17 +4,22 @@
 (shared/maintenance_lock.py), and keeps it if the node or the services do not come back. The next
 command can safely take that lock over: it holds the `flock` on the servers, so the earlier command
 must have exited.
+
+A node that a move or a restore is using stays in service (shared/volumes/locks.py). These may in
+turn wait for the maintenance lock or for the end of a drain, so a command gives up both while it
+waits for them.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, LoginError, NodeagentError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
@@ -23,7 +28,7 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import parse_or_none
-from nodeagent.laptop.services import RemoteServices, ServicesDown
+from nodeagent.laptop.services import PATIENCE_S, RemoteServices, ServicesDown
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
@@ -32,15 +37,24 @@ from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
+from nodeagent.machine.process import threads
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.disruption import Disruption
 from nodeagent.shared.maintenance_lock import UPDATE, Holder, MaintenanceLock
+from nodeagent.shared.records.drain_records import MANUAL, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
+from nodeagent.shared.volumes import locks
 
 POLL_S = 2.0
 SETTLE_S = 60.0  # for the other servers to notice that one has returned
-LOCK_TTL_S = 1800  # it is renewed at each step; Consul may wait twice as long
+LOCK_TTL_S = 1800  # for how long the lock outlasts its command; Consul may wait twice as long
+RENEW_INTERVAL_S = 60.0
+# A move that is waiting for the maintenance lock claims its nodes for a moment at each attempt.
+BRIEF_USE_S = 10.0
 RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
+IF_STUCK = "If that is stuck, end its command, and add --force to this one."
 
 # $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the user
 # requested must not be ended by us, and only Consul's "No key exists" proves that there is none.
@@ -80,12 +94,16 @@ exec systemctl restart --no-block {paths.ENGINE_UNIT}
 
 @frozen_dataclass
 class Outage:
-    """A planned outage of one node. With `drain="attempt"`, a failed drain does not stop it."""
+    """A planned outage of one node. With `drain="attempt"`, a failed drain does not stop it.
+
+    `check` is called with each check of the disruptions, and may raise RefusedError.
+    """
 
     machine: Target
     state: NodeState
     disruptions: Sequence[Disruption]
     drain: Literal["none", "attempt", "required"]
+    check: Callable[[], None] = lambda: None
 
     @property
     def node(self) -> str:
@@ -100,6 +118,48 @@ class _AwaitedServices:
     node: str
     ids: tuple[str, ...]
     at: float
+
+
+class _NodeInUse(RefusedError):
+    """A move or a restore is using the node."""
+
+    def __init__(self, node: str, use: str) -> None:
+        super().__init__(
+            f"{node} was not changed, because {use}: run this again when that has ended. {IF_STUCK}"
+        )
+
+
+def wait_until_unused(
+    consul: RemoteConsul, node: str, timeout_s: float, *, is_forced: bool
+) -> None:
+    """Wait until no move or restore is using a node; raises RefusedError after the timeout.
+
+    It returns if Consul does not answer, and takes no lock, so it does not replace a later check.
+    """
+    cluster, shown = consul.cluster, ""
+    for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
+        try:
+            use = _describe_use(
+                consul if shown else replace(consul, patience_s=0), node, is_forced=is_forced
+            )
+        except HostError:
+            return
+        if not use:
+            return
+        if use != shown:
+            cluster.say(f"Waiting, because {use}. {IF_STUCK}")
+        shown = use
+    raise _NodeInUse(node, shown)
+
+
+def _describe_use(consul: RemoteConsul, node: str, *, is_forced: bool) -> str:
+    """Say which move or restore is using a node; "" for none. Raises HostError.
+
+    With `is_forced`, only running commands count, and not what the agents continue without one.
+    """
+    keys = keys_of(consul.cluster.directory.cluster_name())
+    prefixes = (keys.data_locks,) if is_forced else locks.prefixes_of_users(keys)
+    return locks.nodes_in_use(keys, consul.get(*prefixes)).get(node, "")
 
 
 @dataclass
@@ -141,17 +201,38 @@ class Maintenance:
         `prepare` runs before the drain. `act` must return when the node is ready again, or has left
         the cluster. Raises ServicesDown if the node is fine but the services are not up.
         """
+        # A drain that an earlier command has left may be what a restore is waiting for.
+        if outage.disruptions and not outage.state.is_drained_by_push:
+            self.wait_until_unused(outage.node)
+        with threads.repeating(self._renew_lock, RENEW_INTERVAL_S):
+            for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
+                try:
+                    self._attempt(outage, act, prepare)
+                    return
+                except _NodeInUse:  # the drain has ended, and the lock is released
+                    if waited_s >= self.timeout_s:
+                        raise
+                self.wait_until_unused(outage.node)
+
+    def wait_until_unused(self, node: str) -> None:
+        wait_until_unused(self.consul, node, self.timeout_s, is_forced=self.is_forced)
+
+    def _attempt(
+        self, outage: Outage, act: Callable[[], None], prepare: Callable[[], None]
+    ) -> None:
         is_leaving = "leave" in outage.disruptions
         context = f"{outage.machine.name} {'is removed' if is_leaving else 'is back'}"
         self._earlier_ids, self._phase = None, "preparing"
         try:
             self._earlier_ids = self._take_lock(outage)
+            self._check_unused(outage)
             self._wait_until_allowed(outage)
             awaited = set() if outage.state.is_classic else self.services.running()
             awaited.update(self._earlier_ids)
             prepare()
             self._record_awaited(outage, awaited)
             self._drain(outage)
+            self._check_unused(outage)
             self._confirm_lock(outage)
             self._check(outage)
             # The phase becomes "acted" when `act` uses `call`. Leaving and mere waiting do not use
@@ -160,7 +241,7 @@ class Maintenance:
             act()
             if not is_leaving:  # a removed node cannot be brought back for a service
                 self._undrain(outage.machine)
-                self.services.wait(awaited, context, self.timeout_s, self.timeout_s)
+                self._wait_for_services(awaited, context, patience_s=self.timeout_s)
             self._record_awaited(outage, ())
             self._release()
         except ServicesDown:
@@ -171,7 +252,7 @@ class Maintenance:
             self._clean_up_after_error(outage, error)
             raise
         if is_leaving:
-            self.services.wait(awaited, context, self.timeout_s)
+            self._wait_for_services(awaited, context)
 
     def forget(self, node: str) -> None:
         """Release a lock that an earlier command kept for a node that has since been removed."""
@@ -275,7 +356,7 @@ class Maintenance:
             return record.ids
         context = f"an earlier command has taken {record.node[:64]} out of service"
         try:
-            self.services.wait(record.ids, context, self.timeout_s)
+            self._wait_for_services(record.ids, context)
         except ServicesDown as error:
             raise RefusedError(f"{error}\nThen run this again, or add --force.") from error
         return ()
@@ -306,6 +387,12 @@ class Maintenance:
             cause = others[0] if others else "this command has lost the maintenance lock"
             raise RefusedError(f"{outage.machine.name} was not changed: {cause}; run this again")
 
+    def _renew_lock(self) -> None:
+        """Runs in a thread, so it has its own client: a client reorders its list of servers."""
+        if session := self._session:
+            with contextlib.suppress(HostError):  # the TTL allows for many failures
+                RemoteConsul(self.cluster, list(self._servers), patience_s=0).renew_session(session)
+
     def _record_awaited(self, outage: Outage, ids: Collection[str]) -> None:
         if self._session:
             key = self.keys.awaited_services
@@ -323,6 +410,17 @@ class Maintenance:
     def _check(self, outage: Outage) -> None:
         planned = [(outage.machine, each) for each in outage.disruptions]
         disruption.check(self.cluster, planned, is_forced=self.is_forced)
+        outage.check()
+
+    def _check_unused(self, outage: Outage) -> None:
+        """Raise _NodeInUse if a move or a restore is using the node, although we hold the lock."""
+        if not (self._session and outage.disruptions):
+            return
+        for _ in polling.attempts(self.cluster.clock, interval_s=POLL_S, timeout_s=BRIEF_USE_S):
+            use = _describe_use(self.consul, outage.node, is_forced=self.is_forced)
+            if not use:
+                return
+        raise _NodeInUse(outage.node, use)
 
     def _wait_until_allowed(self, outage: Outage) -> None:
         """Wait until the outage endangers neither a quorum nor data; raises RefusedError."""
@@ -381,3 +479,64 @@ class Maintenance:
 
     def _show(self, outage: Outage, activity: str) -> None:
         self.cluster.say(Progress.of(outage.machine.name, activity))
+
+    # -- Services
+
+    def _wait_for_services(
+        self, ids: Collection[str], context: str, patience_s: float = PATIENCE_S
+    ) -> None:
+        """Wait for these services, except those that the owner has since left without a node."""
+        if not ids:
+            return
+        listing, _ = self.services.read()
+        withdrawn = self._withdrawn_nodes(listing.nodes)
+        awaited = set(ids)
+        for service in listing.services:
+            needed = _needed_nodes(service, listing.nodes, withdrawn)
+            if service.id in awaited and needed:
+                awaited.remove(service.id)
+                self.cluster.say(self._describe_withdrawn(service.name, needed[0]))
+        self.services.wait(awaited, context, self.timeout_s, patience_s)
+
+    def _withdrawn_nodes(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
+        """Return the nodes that the owner has drained, paused, or declared to be down."""
+        withdrawn = []
+        for node in nodes:
+            machine = self.cluster.machine_of(node)
+            if (machine in self.lock.left_out and node.state != "ready") or (
+                _is_drained_on_request(node) and not (machine and self._is_left_drained(machine))
+            ):
+                withdrawn.append(node)
+        return withdrawn
+
+    def _is_left_drained(self, machine: Target) -> bool:
+        """Whether a machine's drain may be that of an unfinished command."""
+        states = node_state.answered(node_state.read_states(self.cluster, [machine]))
+        return machine not in states or states[machine].is_drained_by_push
+
+    def _describe_withdrawn(self, service: str, node: SwarmNode) -> str:
+        line = one_line(f"{service} is not waited for: it needs {node.name}, which is")
+        if node.availability == "active":
+            return f"{line} down."
+        back = one_line(self.cluster.directory.command("drain", node.name, "--back"))
+        return f"{line} drained. To end that, run: {back}"
+
+
+def _is_drained_on_request(node: SwarmNode) -> bool:
+    """Whether a node was drained or paused by a command, rather than for an update or a restart."""
+    if availability_without_cordon(node) != "active":
+        return True
+    cordon = Cordon.from_node(node)
+    return node.availability != "active" and cordon is not None and cordon.reason == MANUAL
+
+
+def _needed_nodes(
+    service: SwarmService, nodes: Sequence[SwarmNode], absent: Sequence[SwarmNode]
+) -> list[SwarmNode]:
+    """Return the absent nodes that suit a service, if the others have no room for all its tasks."""
+    suitable = [node for node in nodes if meets_constraints(service.template, node)]
+    present = [node for node in suitable if node not in absent]
+    replicas = service.replicas or 1
+    if len(present) * (service.template.max_replicas_per_node or replicas) >= replicas:
+        return []
+    return [node for node in suitable if node in absent]

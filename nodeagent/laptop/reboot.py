@@ -58,6 +58,7 @@ def run(cluster: RemoteCluster, request: RebootRequest) -> Exit:
     does not come back. No further node is rebooted in that case.
     """
     machines = list(dict.fromkeys(map(cluster.machine, request.names))) or list(cluster.machines)
+    cluster.shell.refuse_unconfirmed_cluster()
     with hold_lock(cluster, is_plan=request.is_plan) as lock:
         states = _read_states(cluster, machines)
         maintenance = Maintenance(

@@ -61,6 +61,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
     service would be harmed, and HostError.
     """
     cluster = pusher.cluster
+    cluster.shell.refuse_unconfirmed_cluster()
     is_unlisted = request.is_destroyed and cluster.find_machine(request.name) is None
     if is_unlisted and lost_node.ask_about_lost_node(cluster, request.name).entries:
         _remove_unlisted(pusher, request)
@@ -79,13 +80,14 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         removal = _Removal(pusher, lock, request, machine, states, has_answered)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
             pusher.running_servers(states)
-        removal.check_disruption()
+        removal.wait_and_check()
         for line in volumes.describe_backups_of(cluster, machine.name):
             cluster.say(line)
         rollout = removal.plan_fewer_servers()
         if request.is_plan:
             return
         request.confirm(f"Remove {machine.name} from cluster {cluster.directory.cluster_name()}?")
+        removal.wait_and_check()  # the answer may have taken hours
         removal.carry_out(rollout)
 
 
@@ -190,15 +192,27 @@ class _Removal:
             self.cluster, self.lock, "remove", self.states, PUSH_TIMEOUT_S, is_forced
         )
 
-    def check_disruption(self) -> None:
-        if self.machine in self.states and self.states[self.machine].is_node:
-            cluster, is_forced = self.cluster, self.request.is_forced
-            if not is_forced:
-                listing = disruption.ask_servers(cluster, cluster.servers).listing
-                locations = volumes.read_locations(cluster, cluster.servers, listing)
-                name = short_hostname(self.states[self.machine].hostname or self.machine.name)
-                volumes.refuse_to_remove_data(cluster, locations, name)
-            disruption.check(cluster, [(self.machine, "leave")], is_forced=is_forced)
+    @property
+    def _node(self) -> str:
+        """The machine's name in the cluster."""
+        state = self.states.get(self.machine)
+        return short_hostname(state.hostname if state and state.hostname else self.machine.name)
+
+    def wait_and_check(self) -> None:
+        """Raise RefusedError if the removal would do harm, once no move can change the answer."""
+        if self.machine not in self.states or not self.states[self.machine].is_node:
+            return
+        if not self.request.is_plan:
+            self._maintenance.wait_until_unused(self._node)
+        self._check_data()
+        disruption.check(self.cluster, [(self.machine, "leave")], is_forced=self.request.is_forced)
+
+    def _check_data(self) -> None:
+        if not self.request.is_forced:
+            cluster = self.cluster
+            listing = disruption.ask_servers(cluster, cluster.servers).listing
+            locations = volumes.read_locations(cluster, cluster.servers, listing)
+            volumes.refuse_to_remove_data(cluster, locations, self._node)
 
     def plan_fewer_servers(self) -> Rollout | None:
         """Return the checked change of `servers` and `join`; None if the machine is a worker.
@@ -279,7 +293,7 @@ class _Removal:
         if not state.is_node:  # an interrupted run has got this far
             leave()
             return
-        outage = Outage(machine, state, ("leave",), "none")
+        outage = Outage(machine, state, ("leave",), "none", self._check_data)
         if state.status.is_running and not state.is_classic:  # else it may have left half way
             is_required = state.status.state == "ready" and not self.request.is_forced
             outage = replace(outage, drain="required" if is_required else "attempt")

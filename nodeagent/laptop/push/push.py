@@ -124,6 +124,7 @@ class Pusher:
         url = heartbeat.read_url(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         self.cluster.connect(left_out)
+        self.cluster.shell.refuse_unconfirmed_cluster()
         with hold_lock(self.cluster, left_out, is_plan=request.is_plan) as lock:
             rollout = self._plan(request)
             self.check(rollout, is_forced=request.is_forced)

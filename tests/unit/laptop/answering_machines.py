@@ -13,7 +13,7 @@ from nodeagent.core.errors import LoginError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh import consul, node_state
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
@@ -74,6 +74,8 @@ class Machines:
             return printed({"hostname": hostname, "spec": "cluster: demo"})
         if stdin.decode() in (disruption.CLUSTER_SCRIPT, node_state.SWARM_SCRIPT):
             return printed({"peers": "", "members": "", **self.swarm})
+        if stdin.decode() == consul.SCRIPT and arguments[1] == "txn?consistent":  # no key exists
+            return printed({"status": 200, "body": json.dumps({"Results": None})})
         self.calls.append((name, command))
         self.stdin += stdin
         answer = self.own_answers.get((name, command)) or self.answers[command]

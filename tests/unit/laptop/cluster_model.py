@@ -23,6 +23,7 @@ from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.shell import MachineIdentity
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.drain_records import MANUAL, UPDATE, Cordon
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec import spec
@@ -58,6 +59,7 @@ class Node:
     serials_json: str = ""
     secrets: str = ""
     drained_by: str = ""  # "push", "update" or "owner"
+    labels: dict[str, str] = field(default_factory=dict)  # in the Swarm
     is_up: bool = True
     is_installed: bool = True
     is_member: bool = True  # of Consul and the Swarm
@@ -131,12 +133,15 @@ class Node:
     def swarm_node(self) -> dict[str, Any]:
         """Return its entry of `GET /nodes`."""
         reachability = "reachable" if self.runs_engine else "unreachable"
+        reason = UPDATE if self.drained_by == "update" else MANUAL
+        cordon = Cordon("1", reason, "active", "drain", 0)
         return {
             "ID": self.hostname,
             "Description": {"Hostname": self.hostname},
             "Spec": {
                 "Role": "manager" if self.is_server else "worker",
                 "Availability": "drain" if self.drained_by else "active",
+                "Labels": cordon.added_to(self.labels) if self.drained_by else self.labels,
             },
             "Status": {"State": "ready" if self.runs_engine else "down", "Addr": self.address},
             "ManagerStatus": {"Reachability": reachability} if self.is_server else None,

@@ -269,11 +269,7 @@ class Sequencer:
         first, second = self._listed(copy), self._listed(copy)
         logins = {first: second, second: first}
         if first == second or self.random.random() < 0.4:
-            # A copy without keys or fingerprints trusts the first server that it reaches.
-            can_tell = any(map(copy.laptop.read, ("secrets.json", "fingerprints")))
-            can_tell |= sum(self.model.nodes[name].is_up for name in self._names(copy)) > 1
-            has_stranger = can_tell and f"other-{first}" in self.shell.strangers
-            logins = {first: f"other-{first}"} if has_stranger else {}
+            logins = {first: f"other-{first}"} if f"other-{first}" in self.shell.strangers else {}
         directory.write_machines(
             [replace(each, ssh=logins.get(each.name, each.name)) for each in directory.machines()]
         )
@@ -307,8 +303,6 @@ class Sequencer:
         for _ in range(10):  # the update ends
             self.update.tick()
             self.model.tick()
-        for node in self.model.members:  # the owner's drain would keep its pinned services down
-            self.model.undrain(node, "owner")
         copy = max(self.copies, key=_serial)
         self._pin(copy)
         self._start_pending_tasks()
@@ -339,10 +333,10 @@ class Sequencer:
             self.model.harms.append(f"stuck: {unfinished}, {said}")
 
     def _start_pending_tasks(self) -> None:
-        """Start the tasks that had no other node when theirs was removed, as the Swarm would."""
-        names = [node.hostname for node in self.model.members]
+        """Start the tasks that could not move when their node was drained or removed."""
+        names = [node.hostname for node in self.model.members if node.drained_by != "owner"]
         for service in self.model.services:
-            if service.node not in names and not service.is_pinned:
+            if names and service.node not in names and not service.is_pinned:
                 service.node = names[0]
 
     # -- running a command

@@ -1,0 +1,194 @@
+"""Commands that take a node out of service, beside moves, restores and the owner's drains."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from nodeagent.core import json_records
+from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.laptop import maintenance, reboot
+from nodeagent.laptop.push import node as push_node
+from nodeagent.machine.model import Op
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.shared.volumes.locks import Claim
+from tests.unit.fakes import FakeClock
+from tests.unit.laptop.cluster_model import KEYS, Node, Service
+from tests.unit.laptop.nodes import Killed, Laptop
+from tests.unit.laptop.sequences import run_command, use_simulated_adapters
+
+CLAIM = Claim("move db birch", "ann", nodes=("birch",))
+RESTORE = VolumeRestore("r", 0, (WantedVolume("db", {}),), (), node="birch", state="downloading")
+USES = {
+    "move": Op("lock", f"{KEYS.data_locks}s", json_records.dump(CLAIM), session="s"),
+    "restore": Op("set", KEYS.volume_restore("r"), json_records.dump(RESTORE)),
+}
+COMMANDS = ("reboot birch", "push", "remove birch")
+
+
+@pytest.fixture
+def clock() -> FakeClock:
+    return FakeClock()
+
+
+@pytest.fixture
+def laptop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, clock: FakeClock) -> Laptop:
+    """A push would restart the Engine of the worker birch."""
+    use_simulated_adapters(monkeypatch, tmp_path)
+    made = Laptop()
+    made.write("engine: {log: {max_size: 1m}}\n", "nodes/birch.yaml")
+    monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: clock)
+    monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _file: made.shell)
+    monkeypatch.setattr("nodeagent.machine.linux.files.LocalFiles", lambda: made.directory.files)
+    return made
+
+
+def typed(command: str, exit_code: int = Exit.OK) -> str:
+    verb, *words = command.split()
+    said, actual = run_command(verb, words)
+    assert actual == exit_code, said
+    return " ".join(said.split())
+
+
+def was_taken_down(node: Node) -> bool:
+    return bool(node.boots or node.restarts or not node.is_member or node.drained_by == "owner")
+
+
+def is_held(laptop: Laptop) -> bool:
+    holders = MaintenanceLock.among(KEYS, laptop.model.consul.kv).holders
+    return bool(holders) or laptop["birch"].drained_by == "push"
+
+
+def at_script(laptop: Laptop, script: str, event: Callable[[], object]) -> None:
+    """Let something happen once, just before this script runs."""
+
+    def before_change(_node: Node, running: str) -> None:
+        if running == script:
+            laptop.shell.before_change = lambda *_: None
+            event()
+
+    laptop.shell.before_change = before_change
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize(
+    ("command", "begins"),
+    [*itertools.product(COMMANDS, ("before", "during-the-drain")), ("drain birch", "before")],
+)
+def test_a_node_in_use_is_waited_for_without_the_lock_or_a_drain(
+    laptop: Laptop, clock: FakeClock, command: str, begins: str, use: str
+) -> None:
+    store, waits = laptop.model.consul, itertools.count()
+
+    def end_use_when_it_can() -> None:
+        if USES[use].key in store.kv:
+            assert not was_taken_down(laptop["birch"])
+            if not is_held(laptop) and next(waits) == 3:
+                del store.kv[USES[use].key]
+
+    clock.on_wait = end_use_when_it_can
+    if begins == "before":
+        store.transact(USES[use])
+    else:
+        at_script(laptop, maintenance.DRAIN_SCRIPT, lambda: store.transact(USES[use]))
+    user = {"move": "`move db birch` (ann)", "restore": "the restore of db"}[use]
+    assert f"Waiting, because {user} is using birch." in typed(command)
+    assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (True, False)
+
+
+@pytest.mark.parametrize("command", [*COMMANDS, "drain birch"])
+def test_force_passes_a_stuck_restore_but_not_a_running_command(
+    laptop: Laptop, command: str
+) -> None:
+    laptop.model.consul.transact(*USES.values())
+    assert "end its command, and add --force" in typed(f"{command} --force", Exit.BLOCKED)
+    laptop.model.consul.answer("session/destroy/s", None)
+    assert "the restore of db is using birch" in typed(command, Exit.BLOCKED)
+    assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (False, False)
+    typed(f"{command} --force")
+    assert was_taken_down(laptop["birch"])
+
+
+def test_a_restore_that_needs_the_end_of_an_earlier_drain_gets_it(
+    laptop: Laptop, clock: FakeClock
+) -> None:
+    def kill() -> None:
+        laptop.shell.commands_left = -1
+        raise Killed
+
+    at_script(laptop, reboot.REBOOT_SCRIPT, kill)
+    typed("reboot birch", Exit.BUG)
+    laptop.shell.commands_left = float("inf")
+    store = laptop.model.consul
+    store.transact(USES["restore"])
+
+    def finish_restore() -> None:
+        if not is_held(laptop):
+            store.transact(Op("delete", USES["restore"].key))
+
+    clock.on_wait = finish_restore
+    assert "Waiting, because" in typed("reboot birch")
+
+
+@pytest.mark.parametrize("when", ["confirmation", "drain"])
+def test_remove_keeps_a_node_to_which_a_volume_has_moved_meanwhile(
+    laptop: Laptop, when: str
+) -> None:
+    def move(*_question: str) -> None:
+        laptop.model.services.append(Service("db", "birch", is_pinned=True))
+        laptop["birch"].labels["nodeagent.data.db"] = "true"
+
+    at_script(laptop, maintenance.DRAIN_SCRIPT, move if when == "drain" else pytest.fail)
+    with pytest.raises(RefusedError, match="db has data on birch"):
+        laptop.remove("birch", confirm=move if when == "confirmation" else lambda _: None)
+    assert (laptop["birch"].is_member, is_held(laptop)) == (True, False)
+
+
+def test_the_lock_is_renewed_during_a_step_that_outlasts_it(
+    laptop: Laptop, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, renewals = laptop.model.consul, [clock.t]
+    answer = store.answer
+
+    def note_renewal(path: str, body: object) -> object:
+        renewals.extend([clock.t] if path.startswith("session/renew") else [])
+        return answer(path, body)
+
+    @contextlib.contextmanager
+    def repeating(work: Callable[[], None], interval_s: float) -> Iterator[None]:
+        clock.on_wait = lambda: work() if clock.t - renewals[-1] >= interval_s else None
+        yield
+
+    monkeypatch.setattr(store, "answer", note_renewal)
+    monkeypatch.setattr("nodeagent.machine.process.threads.repeating", repeating)
+    laptop.model.boot_ticks = int(2 * maintenance.LOCK_TTL_S / reboot.POLL_S)
+    typed("reboot birch --timeout=9999")
+    gaps = [later - earlier for earlier, later in itertools.pairwise([*renewals, clock.t])]
+    assert max(gaps) < maintenance.LOCK_TTL_S < sum(gaps)
+
+
+@pytest.mark.parametrize("continued", ["push", "reboot alder", "push --without=cedar"])
+def test_a_service_that_the_owner_has_since_left_without_a_node_is_not_waited_for(
+    laptop: Laptop, continued: str
+) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    laptop.model.services.append(Service("db", "cedar", is_pinned=True))
+    at_script(laptop, push_node.INSTALL_SCRIPT, interrupt)
+    typed("push", Exit.BUG)
+    if continued.startswith("reboot"):  # it still has to wait for the services of that push
+        laptop.model.undrain(laptop["birch"], "push")
+    if "--without" in continued:
+        laptop["cedar"].is_up = False
+        assert "it needs cedar, which is down." in typed(continued)
+        return
+    typed("drain cedar")
+    said = typed(continued)
+    assert "which is drained. To end that, run: nodeagent drain demo cedar --back" in said
+    assert not is_held(laptop)
