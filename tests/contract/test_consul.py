@@ -37,7 +37,7 @@ from nodeagent.agent.steps import acls, voters
 from nodeagent.agent.steps.secrets import certificate_names
 from nodeagent.commands import services
 from nodeagent.core import paths
-from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
+from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, RefusedError, Secret
 from nodeagent.laptop.ssh import consul as remote_consul
 from nodeagent.machine.consul import client as adapter
 from nodeagent.machine.consul.client import CHECK_META_KEY, TIMEOUT_S, LocalConsul, parse_service
@@ -65,6 +65,7 @@ from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.volumes.locks import Claim, DataLock, StillLocked, claims_in
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import node_token
 from tests.contract.surroundings import (
@@ -82,6 +83,7 @@ from tests.unit.fakes import (
     NODE_ID,
     NOW,
     PKI,
+    FakeClock,
     FakeConsul,
     FakeFiles,
     Machine,
@@ -534,6 +536,22 @@ def test_a_session_lives_until_it_is_destroyed(rig: Rig, prefix: str) -> None:
     assert not rig.agent.transact(Op("lock", f"{prefix}a", "x", session=session))
     assert rig.agent.get(prefix) == {}
     rig.agent.destroy_session(session)  # again: no error
+
+
+def test_a_data_lock_excludes_others_until_its_session_ends(rig: Rig, prefix: str) -> None:
+    keys, claim = KvKeys(prefix), Claim("move db worker2", "ann", volumes=("tables",))
+    first, second = (DataLock(it, keys, FakeClock(), claim) for it in (rig.agent, rig.other))
+    with first.held(print):
+        assert first.transact(Op("cas", f"{prefix}a", "1"))
+        assert not first.transact(Op("cas", f"{prefix}a", "2"))
+        with pytest.raises(StillLocked, match="ann"), second.held(print, timeout_s=0):
+            pass
+        [session] = {each.session for each in rig.agent.get(prefix).values()} - {""}
+        rig.agent.destroy_session(session)
+        with second.held(print, timeout_s=0), pytest.raises(RefusedError, match="lost its lock"):
+            first.transact(Op("set", f"{prefix}a", "3"))
+    assert rig.agent.get(prefix)[f"{prefix}a"].value == "1"
+    assert claims_in(keys, rig.agent.get(prefix)) == []
 
 
 # -- services

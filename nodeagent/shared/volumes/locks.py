@@ -65,6 +65,15 @@ class Claim:
     def __str__(self) -> str:
         return one_line(f"`{self.command[:100]}` ({self.owner[:100]})")
 
+    def covers(self, other: Claim) -> bool:
+        """Whether this claim contains everything that the other one does."""
+        pairs = (
+            (self.stacks, other.stacks),
+            (self.volumes, other.volumes),
+            (self.nodes, other.nodes),
+        )
+        return all(set(own).issuperset(needed) for own, needed in pairs)
+
     def shared_with(self, other: Claim) -> list[str]:
         """Return the stacks and volumes that both claims contain, as they are printed."""
         stacks = [f"stack {name}" for name in self.stacks if name in other.stacks]
@@ -88,12 +97,21 @@ class DataLock:
         Read everything that the change depends on inside the block.
         """
         try:
-            self._wait(say, timeout_s)
+            self._wait(self._try_to_take, say, timeout_s)
             with threads.repeating(self._renew, RENEW_INTERVAL_S):
                 yield self
         finally:
             with contextlib.suppress(HostError):  # it expires in any case
                 self._release()
+
+    def wait_for_others(self, say: Callable[[str], None], timeout_s: float = HOUR_S) -> bool:
+        """Wait, without taking the lock, until no other command has it; raises StillLocked.
+
+        A plan that is made afterwards is not outdated from the start. Returns whether it waited.
+        """
+        return self._wait(
+            lambda: self._rival(self.consul.get(self.keys.data_locks)), say, timeout_s
+        )
 
     def confirm(self) -> None:
         """Raise RefusedError if the lock has expired; call this before each change."""
@@ -107,12 +125,15 @@ class DataLock:
         self.confirm()
         return False
 
-    def _wait(self, say: Callable[[str], None], timeout_s: float) -> None:
+    def _wait(
+        self, attempt: Callable[[], str], say: Callable[[str], None], timeout_s: float
+    ) -> bool:
+        """Repeat an attempt until it returns no obstacle; return whether there was any."""
         shown = ""
         for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=timeout_s):
-            obstacle = self._try_to_take()
+            obstacle = attempt()
             if not obstacle:
-                return
+                return bool(shown)
             if obstacle != shown:
                 say(f"Waiting, because {obstacle}.")
             shown = obstacle
@@ -125,14 +146,20 @@ class DataLock:
         """Take the lock and return ""; or else return what prevents that."""
         while not self._session:
             entries = self.consul.get(self.keys.data_locks)
-            for other in claims_in(self.keys, entries):
-                if names := self.claim.shared_with(other):
-                    return f"{other} has locked {one_line(names[0])}"
+            if rival := self._rival(entries):
+                return rival
             self._take(entries)
         outage = self._outage()
         if outage:  # its holder may be waiting for this lock
             self._release()
         return outage
+
+    def _rival(self, entries: Entries) -> str:
+        """Describe the command that has locked a part of the claim; "" for none."""
+        for other in claims_in(self.keys, entries):
+            if names := self.claim.shared_with(other):
+                return f"{other} has locked {one_line(names[0])}"
+        return ""
 
     def _take(self, entries: Entries) -> None:
         """Take the lock, unless another command has taken one since these entries were read."""
