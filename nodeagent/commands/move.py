@@ -15,7 +15,7 @@ from nodeagent.commands.cluster_argument import (
 )
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
-from nodeagent.commands.restore import add_relay_options, question_for
+from nodeagent.commands.restore import add_relay_options, end_with_relay, question_for
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.terminal import can_ask
 
@@ -58,5 +58,6 @@ def run(arguments: argparse.Namespace) -> int:
     if not arguments.called and word != directory:
         raise UsageError(f"this is cluster {directory}, and {word} is not a cluster directory")
     service, node, ask = arguments.service, arguments.node.lower(), question_for(arguments)
+    end_with_relay(arguments)
     Move(local.spec, local.host, service, node, directory, say, ask, arguments.plan).run()
     return Exit.OK

@@ -21,6 +21,7 @@ from nodeagent.commands.cluster_argument import (
 from nodeagent.commands.messages import say, say_on_stderr
 from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.machine.standard_streams import interruptions
 from nodeagent.machine.terminal import can_ask, confirm
 
 if TYPE_CHECKING:
@@ -98,6 +99,12 @@ def add_relay_options(parser: argparse.ArgumentParser) -> None:
 def question_for(arguments: argparse.Namespace) -> Callable[[str], None]:
     """Return the function that asks the user, and raises RefusedError unless they confirm."""
     return _ask_over_ssh if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
+
+
+def end_with_relay(arguments: argparse.Namespace) -> None:
+    """End a relayed command when the user interrupts it, so that it does not keep its lock."""
+    if arguments.called and interruptions.is_active:
+        interruptions.watch_output()
 
 
 def _only_lists(arguments: argparse.Namespace) -> bool:
@@ -198,6 +205,7 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
         return Exit.OK
+    end_with_relay(arguments)
     restore.RestoreOperation(
         local.spec, local.host, local.tools, request, say, question_for(arguments)
     ).run()

@@ -196,6 +196,23 @@ class _Interruptions:
 
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
+    def watch_output(self) -> None:
+        """Interrupt the command as soon as its output is closed, and not only at its next line.
+
+        Without a terminal, that is all that a command learns of a Ctrl-C at the other end of SSH.
+        """
+        import select
+        import threading
+
+        def watch() -> None:
+            closing.poll()
+            if self.is_active:
+                self.interrupt()
+
+        closing = select.poll()
+        closing.register(sys.stdout.fileno(), 0)  # errors and hang-ups are always reported
+        threading.Thread(target=watch, name="output", daemon=True).start()
+
     def _raise(self, *_signal: object) -> None:
         if self._has_ended:
             return

@@ -294,6 +294,19 @@ def test_a_changing_command_is_interrupted_while_ssh_hangs(accident: str, tmp_pa
         os.close(terminal)
 
 
+def test_a_relayed_command_that_prints_nothing_notices_that_its_reader_has_gone() -> None:
+    script = (
+        "import time; from nodeagent.machine.standard_streams import interruptions\n"
+        "with interruptions: interruptions.watch_output(); print(flush=True); time.sleep(600)"
+    )
+    streams: Any = dict.fromkeys(("stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", script], **streams) as process:
+        assert process.stdout
+        process.stdout.readline()
+        process.stdout.close()
+        assert b"KeyboardInterrupt" in process.communicate(timeout=60)[1]
+
+
 def test_a_reader_that_goes_away_is_no_error() -> None:
     script = (
         "import os, sys; from nodeagent.cli import main\n"

@@ -11,11 +11,13 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
+from typing import NoReturn
 
 from nodeagent.agent.features.volume_backups import repositories, restore_coordinator
+from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
-from nodeagent.agent.operations.restore import placement, volume_plan, waiting
+from nodeagent.agent.operations.restore import locking, placement, volume_plan, waiting
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -28,6 +30,7 @@ from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locks import DataLock
 from nodeagent.shared.volumes.mounts import local_mounts
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.spec.spec import NodeSpec
@@ -55,13 +58,13 @@ class Move:
                 "a move copies volumes through the backup storage, and this cluster cannot write "
                 "to any: set backups.volumes.repository (docs/backups.md)"
             )
-        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
-        if self.service not in swarm.by_name:
-            raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
-        volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
-        own = [each for each in records.restores if self.service in each.services]
-        if own and (own[-1].is_unfinished or own[-1].state == "done") and self._continue(own[-1]):
+        earlier = self._earlier_move()
+        if earlier is None and not self.is_plan and self._wait_for_others():
+            earlier = self._earlier_move()
+        if earlier is not None:
+            self._continue(earlier)
             return
+        records, swarm = self._read()
         move = self._plan(records, swarm)
         if move.source == self.node:
             self.say(f"{self.service} has its volumes on {self.node} already.")
@@ -69,52 +72,94 @@ class Move:
                 waiting.until_up(self.host, (), move.services, self.directory, self.say)
             return
         self._check_nodes(move, records, swarm)
+        self._check_storage()
         self._say_plan(move, records, swarm)
-        if not self.is_plan:
-            self.confirm(f"Move {self.service} to {self.node}?")
-            self._finish(self._begin(move))
+        if self.is_plan:
+            return
+        self.confirm(f"Move {self.service} to {self.node}?")
+        with self._lock(move, swarm).held(self.say) as lock:
+            self._finish(self._begin(self._plan_again(move, lock), lock), lock)
+
+    def _read(self) -> tuple[ClusterRecords, SwarmListing]:
+        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
+        if self.service not in swarm.by_name:
+            raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
+        volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
+        return records, swarm
 
     def _command(self, node: str) -> tuple[str, ...]:
         return ("nodeagent", "move", self.directory, self.service, node)
 
-    def _continue(self, earlier: VolumeRestore) -> bool:
-        """Resume an earlier move, or cancel it if the target is its source; else return False."""
-        is_cancelled = earlier.is_move and earlier.is_running and self.node == earlier.source
-        if not (is_cancelled or (earlier.is_move and earlier.node == self.node)):
-            if earlier.is_unfinished:
-                raise volume_plan.busy_error(earlier, self.directory)
-            return False
+    def _lock(self, move: VolumeRestore, swarm: SwarmListing) -> DataLock:
+        services = [each for each in swarm.services if each.name in move.services]
+        nodes = (move.node, move.source)
+        return locking.lock_for(self.spec, self.host, move.command, services, move.names, nodes)
+
+    def _wait_for_others(self) -> bool:
+        records, swarm = self._read()
+        services, names = self._find_volumes(records, swarm)
+        lock = locking.lock_for(self.spec, self.host, self._command(self.node), services, names)
+        return lock.wait_for_others(self.say)
+
+    # -- An earlier move
+
+    def _earlier_move(self) -> VolumeRestore | None:
+        """Return the move that this request follows, or cancels by naming the move's source."""
+        records, _ = self._read()
+        for last in [each for each in records.restores if self.service in each.services][-1:]:
+            is_followed = last.node == self.node and last.state != "ended"
+            is_cancelled = last.source == self.node and last.is_running
+            if last.is_move and (is_followed or is_cancelled):
+                return last
+        return None
+
+    def _continue(self, earlier: VolumeRestore) -> None:
+        """Follow or cancel a move, without the lock, which its own command may still hold."""
         self.say(f"{self.service} is being moved from {earlier.source} to {earlier.node}.")
         if self.is_plan:
-            return True
-        if not is_cancelled:
-            self._finish(earlier)
-            return True
+            return
+        if earlier.node == self.node:
+            self._finish(earlier, lock=None)
+            return
         self.confirm(f"Cancel that, and leave {self.service} on {self.node}?")
-        records = ClusterRecords.read(self.spec, self.host)
-        for each in records.restores:
-            if each.id == earlier.id and each.is_running and each.state != "returning":
-                for change in records.write_restore(
-                    restore_coordinator.failed(each, "it was cancelled"), ""
-                ):
-                    change.apply(self.host)
+        self._cancel(earlier)
         [ended] = waiting.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
             again = shlex.join(self._command(self.node))
             raise RefusedError(f"that move was complete already. To move it back:\n  {again}")
         waiting.until_up(self.host, (), ended.services, self.directory, self.say)
-        return True
+
+    def _cancel(self, move: VolumeRestore) -> None:
+        """Mark a move as failed. That is repeated if the servers advance it at the same time."""
+        for _, records in poll(self.spec, self.host):
+            present = next((each for each in records.restores if each.id == move.id), None)
+            if present is None or not present.is_running or present.state == "returning":
+                return
+            cancelled = restore_coordinator.failed(present, "it was cancelled")
+            for change in records.write_restore(cancelled, "cancel the move"):
+                change.apply(self.host)
 
     # -- Checks
 
-    def _plan(self, records: ClusterRecords, swarm: SwarmListing) -> VolumeRestore:
-        """Return the move of the service's volumes, including every service that shares one."""
+    def _find_volumes(
+        self, records: ClusterRecords, swarm: SwarmListing
+    ) -> tuple[list[SwarmService], set[str]]:
+        """Return the service and all that share a volume with it, and the volumes of them all."""
         locations = records.locations(swarm)
         names = set(locations.volumes_of(swarm.by_name[self.service]))
         services = [swarm.by_name[self.service]]
         while (users := backup_volumes.users(swarm.by_name, names)) not in (services, []):
             services = users
             names |= {name for each in users for name in locations.volumes_of(each)}
+        return services, names
+
+    def _plan(self, records: ClusterRecords, swarm: SwarmListing) -> VolumeRestore:
+        """Return the move, as it would be recorded; raises RefusedError."""
+        locations = records.locations(swarm)
+        services, names = self._find_volumes(records, swarm)
+        for each in records.restores:
+            if each.is_unfinished and (names & set(each.names) or self.service in each.services):
+                raise volume_plan.busy_error(each, self.directory)
         for problem in find_problems(locations, self.directory):
             if problem.kind != "stray" and names.intersection(problem.volumes):
                 diagnose = shlex.join(["nodeagent", "diagnose", self.directory, problem.service])
@@ -175,6 +220,8 @@ class Move:
                 f"{move.node} has less than {free_gib + 1} GiB free on Docker's disk, and needs "
                 f"{format_size(size + MIN_FREE_BYTES)}: make room, or choose another node"
             )
+
+    def _check_storage(self) -> None:
         storage = repositories.open_storage(self.spec, self.host)
         restic = storage.repository(CLUSTER_REPOSITORY)
         repositories.prepare(self.host, restic)
@@ -197,35 +244,41 @@ class Move:
 
     # -- Running the move
 
-    def _begin(self, move: VolumeRestore) -> VolumeRestore:
-        """Record the move. It is checked again, because the confirmation may have taken hours."""
+    def _plan_again(self, confirmed: VolumeRestore, lock: DataLock) -> VolumeRestore:
+        """Return the move as planned under the lock; the confirmation may have taken hours."""
+        records, swarm = self._read()
+        move = self._plan(records, swarm)
+        is_same = (move.source, move.services) == (confirmed.source, confirmed.services)
+        if not (is_same and lock.claim.covers(self._lock(move, swarm).claim)):
+            raise locking.outdated_plan_error(confirmed.command)
+        self._check_nodes(move, records, swarm)
+        return move
+
+    def _begin(self, move: VolumeRestore, lock: DataLock) -> VolumeRestore:
+        """Pin the services and record the move; return it as it is recorded."""
         records = ClusterRecords.read(self.spec, self.host)
-        ended = []
-        for each in records.restores:
-            if each.state != "ended" and set(each.names) & set(move.names):
-                if each.is_unfinished:
-                    raise volume_plan.busy_error(each, self.directory)
-                ended.append(replace(each, state="ended"))
-        present = self._plan(records, SwarmListing.read(self.host))
-        if (present.source, present.names) != (move.source, move.names):
-            raise RefusedError("the volumes have changed since the plan: run this again")
+        earlier = [each for each in records.restores if set(each.names) & set(move.names)]
+        ended = [replace(each, state="ended") for each in earlier if each.state == "done"]
         if missing := [name for name in (move.node, move.source) if name not in records.nodes]:
             raise RefusedError(f"{missing[0]} has gone down, so nothing was moved")
         move = replace(
-            present,
+            move,
             consul_id=records.nodes[move.node].consul_id,
             source_id=records.nodes[move.source].consul_id,
         )
         advice = list(placement.stack_file_lines(move, SwarmListing.read(self.host)))
+        lock.confirm()
         placement.pin_services(self.host, move)
         keys = records.keys
-        self.host.consul.transact(
+        lock.transact(
             *(Op("set", keys.volume_restore(r.id), json_records.dump(r)) for r in (*ended, move))
         )
         self._advice.extend(advice)
         return move
 
-    def _finish(self, move: VolumeRestore, *, may_return: bool = True) -> None:
+    def _finish(
+        self, move: VolumeRestore, lock: DataLock | None, *, may_return: bool = True
+    ) -> None:
         [ended] = waiting.until_finished(self.spec, self.host, [move], self.say)
         if ended.error:
             self.say(f"The move has failed: {ended.error}")
@@ -237,21 +290,35 @@ class Move:
         try:
             waiting.until_up(self.host, [ended], (), self.directory, self.say)
         except waiting.ServicesNotUp as error:
-            if may_return:
-                self._move_back(ended, error.reasons)
-            raise
+            if not may_return:
+                raise
+            if lock is not None:
+                self._move_back(ended, error.reasons, lock)
+            self._finish_with_lock(ended)
+            return
         for line in self._advice:
             self.say(line)
         self.say(f"{self.service} is on {move.node}.")
 
-    def _move_back(self, move: VolumeRestore, reasons: Sequence[str]) -> None:
+    def _finish_with_lock(self, move: VolumeRestore) -> None:
+        """Check a followed move again, since the lock's holder may fix it or move it back."""
+        with self._lock(move, SwarmListing.read(self.host)).held(self.say) as lock:
+            records, _ = self._read()
+            own = [each for each in records.restores if set(each.names) & set(move.names)]
+            if own and own[-1].id != move.id:
+                raise RefusedError(
+                    f"{self.service} did not come up on {move.node}, and another command has "
+                    f"taken over: {shlex.join(own[-1].command)}"
+                )
+            self._finish(move, lock)
+
+    def _move_back(self, move: VolumeRestore, reasons: Sequence[str], lock: DataLock) -> NoReturn:
         """Copy the volumes back, because a task may have written to them before it failed."""
         self.say(f"These services are not up on {move.node}, and move back:")
         for reason in reasons:
             self.say(f"  {reason}")
         back = replace(self, node=move.source, _advice=[])
-        records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
-        back._finish(back._begin(back._plan(records, swarm)), may_return=False)
+        back._finish(back._begin(back._plan(*self._read()), lock), lock, may_return=False)
         raise RefusedError(
             f"{self.service} did not come up on {move.node}, and runs on {move.source} again: "
             f"{'; '.join(reasons)}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from typing import Any, Literal
 
 from nodeagent.core import json_records, paths
@@ -318,6 +318,11 @@ class VolumeRestore:
         if self.state == "downloading":
             return self.is_awaited
         return self.state not in ("copying", "ended")
+
+    def superseded(self, reason: str) -> VolumeRestore:
+        """Return it as ended by a later command. The reason is its error, if it is unfinished."""
+        error = self.error or (reason if self.is_unfinished else "")
+        return replace(self, state="ended", error=error)
 
 
 @frozen_dataclass

@@ -1,8 +1,8 @@
 """Runs `nodeagent restore` on a server of a running cluster.
 
 It resolves the request to services and volumes, lets volume_plan.py choose the snapshots and nodes,
-prints the plan, and records the restore in Consul. The agents do the rest
-(`volume_backups/restore_coordinator.py`), even if this command is interrupted.
+prints the plan, and records the restore in Consul, under a lock (locking.py). The agents do the
+rest (`volume_backups/restore_coordinator.py`), even if this command is interrupted.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import cached_property
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
-from nodeagent.agent.operations.restore import placement, waiting
+from nodeagent.agent.operations.restore import locking, placement, waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
@@ -42,6 +42,7 @@ from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
 from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locks import DataLock
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -73,6 +74,35 @@ def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBacku
 
 
 @frozen_dataclass
+class RestorePlan:
+    """What a request changes in the cluster as the planner has read it."""
+
+    planner: VolumePlanner
+    lines: Sequence[str]  # describe it to the user
+    question: str = ""  # "": it begins nothing new
+    restores: Sequence[VolumeRestore] = ()  # to be recorded
+    ended: Sequence[VolumeRestore] = ()  # earlier restores, which these replace
+    begun: Sequence[VolumeRestore] = ()  # by an earlier run of the same command
+    moves: Sequence[VolumeRestore] = ()  # those whose services get a pin
+
+    @property
+    def changes_nothing(self) -> bool:
+        return not (self.restores or self.planner.missing)
+
+    def is_same_as(self, other: RestorePlan) -> bool:
+        """Whether both plans do the same, although they were made at different times."""
+        return self._essentials == other._essentials
+
+    @property
+    def _essentials(self) -> list[object]:
+        restores = [
+            (each.volumes, each.services, each.consul_id, each.source_id, each.forgets)
+            for each in self.restores
+        ]
+        return [self.lines, restores, [each.id for each in self.ended if each.error]]
+
+
+@frozen_dataclass
 class RestoreOperation:
     """One restore request. `run` raises UsageError, RefusedError and HostError."""
 
@@ -92,76 +122,233 @@ class RestoreOperation:
         if self.request.kind in ("secret", "config", "network"):
             self._restore_object()
             return
-        swarm = SwarmListing.read(self.host)
-        subject = self._find_subject(swarm)
-        missing = [each.name for each in subject.services if each.name not in swarm.by_name]
-        records = ClusterRecords.read(self.spec, self.host)
-        planner = VolumePlanner(self.request, subject, records, swarm, self.host.clock.now())
-        if self.request.is_empty:
-            self._start_empty(planner, missing)
-            return
-        command = (*self.request.command, *self.request.selection.words)
-        begun = [each for each in records.restores if each.is_running and each.command == command]
-        if begun and not self.request.is_plan and all(each.node in records.nodes for each in begun):
-            self.say("This restore has already started, and is resumed.")
-            self._create_services(subject, missing, {name for r in begun for name in r.services})
-            self._finish(planner, begun, missing)
-        else:
-            self._restore_volumes(planner, missing)
-
-    def _restore_volumes(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
-        records, swarm, subject = planner.records, planner.swarm, planner.subject
-        wanted = planner.wanted() if self.spec.backups.volumes.repository else []
-        if not wanted and not missing and not self.request.keep:
-            raise RefusedError(self._why_nothing_to_restore())
-        choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
-        restores = [each.restore for each in choices]
-        superseded = planner.superseded(restores)
-        self._check_replicas(restores, swarm)
-        moves = list(filter(planner.leaves_node, restores))
-        for move in filter(lambda each: each.changes_node, moves):  # its services still run
-            placement.check_admitted(move, swarm)
-        self._say_plan(subject, missing, choices)
-        restores = [self._with_source_if_possible(planner, each) for each in restores]
-        for move in moves:
-            for line in placement.stack_file_lines(move, swarm):
-                self.say(line)
+        plan = self._first_plan()
+        for line in plan.lines:
+            self.say(line)
         if self.request.is_plan:
             return
-        self.confirm(f"Restore {self.request.name} in cluster {self.spec.cluster}?")
-        self._record([*restores, *superseded], records)
-        self._create_services(subject, missing, {name for r in restores for name in r.services})
+        if plan.changes_nothing:
+            if plan.begun:
+                self._finish(plan)
+            return
+        if plan.question:
+            self.confirm(plan.question)
+        with self._lock(plan).held(self.say) as lock:
+            present = self._plan_again(plan, lock)
+            self._begin(present, lock)
+            self._finish(present)
+
+    # -- Planning
+
+    def _read_cluster(self) -> VolumePlanner:
+        swarm = SwarmListing.read(self.host)
+        subject = self._find_subject(swarm)
+        records = ClusterRecords.read(self.spec, self.host)
+        return VolumePlanner(self.request, subject, records, swarm, self.host.clock.now())
+
+    def _first_plan(self) -> RestorePlan:
+        """Plan once no other command is changing the subject, unless that command is followed."""
+        planner = self._read_cluster()
+        if self.request.is_plan:
+            return self._plan(planner)
+        if planner.begun and (plan := self._plan(planner)).changes_nothing:
+            return plan
+        if self._lock(RestorePlan(planner, ())).wait_for_others(self.say):
+            planner = self._read_cluster()
+        return self._plan(planner)
+
+    def _plan_again(self, confirmed: RestorePlan, lock: DataLock) -> RestorePlan:
+        """Return the plan as made under the lock; the confirmation may have taken hours."""
+        plan = self._plan(self._read_cluster())
+        if not (plan.is_same_as(confirmed) and lock.claim.covers(self._lock(plan).claim)):
+            raise locking.outdated_plan_error(self.request.whole_command)
+        return plan
+
+    def _lock(self, plan: RestorePlan) -> DataLock:
+        planner, restores = plan.planner, [*plan.restores, *plan.begun]
+        services = list(planner.subject.services)
+        volumes = {name for each in services for name in backup_volumes.single_volumes(each)}
+        volumes.update(planner.subject.volumes, *(each.names for each in restores))
+        services += backup_volumes.users(planner.services, volumes)
+        nodes = {name for each in restores for name in (each.node, each.source)}
+        command = self.request.whole_command
+        return locking.lock_for(self.spec, self.host, command, services, volumes, nodes)
+
+    def _plan(self, planner: VolumePlanner) -> RestorePlan:
+        if self.request.is_empty:
+            return self._plan_empty_start(planner)
+        if planner.begun and not self.request.is_plan:
+            lines = ["This restore has already started, and is resumed."]
+            return RestorePlan(planner, lines, begun=planner.begun)
+        wanted = planner.wanted() if self.spec.backups.volumes.repository else []
+        if not wanted and not planner.missing and not self.request.keep:
+            raise RefusedError(self._why_nothing_to_restore())
+        return self._plan_volumes(planner, wanted)
+
+    def _plan_volumes(self, planner: VolumePlanner, wanted: Sequence[VolumeRestore]) -> RestorePlan:
+        records, swarm = planner.records, planner.swarm
+        choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
+        chosen = [each.restore for each in choices]
+        ended = planner.superseded(chosen)
+        self._check_replicas(chosen, swarm)
+        moves = list(filter(planner.leaves_node, chosen))
+        for move in filter(lambda each: each.changes_node, moves):  # its services still run
+            placement.check_admitted(move, swarm)
+        lines, restores = list(self._describe(planner, choices)), []
+        for restore in chosen:
+            obstacle = self._why_not_saved(planner, restore)
+            lines += _describe_saving(restore, obstacle)
+            restores.append(replace(restore, source="", source_id="") if obstacle else restore)
         for move in moves:
-            placement.pin_services(self.host, move)
-        self._finish(planner, restores, missing)
+            lines += placement.stack_file_lines(move, swarm)
+        question = f"Restore {self.request.name} in cluster {self.spec.cluster}?"
+        return RestorePlan(planner, lines, question, restores, ended, moves=moves)
 
-    def _with_source_if_possible(
-        self, planner: VolumePlanner, restore: VolumeRestore
-    ) -> VolumeRestore:
-        """Print whether the current data is backed up first; if not, drop the source."""
+    def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
+        """Refuse if a replica that is stopped for its restore could start next to another one."""
+        targets = {restore.node for restore in restores}
+        services = [
+            service
+            for restore in restores
+            for service in swarm.services_of(restore)
+            if not backup_volumes.is_single(service) and not restore.is_awaited
+            if {node.name for node in swarm.nodes_of(service)} - targets
+        ]
+        local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
+        if objection := data_objection([each for each in local_data if each.node in targets]):
+            raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
+
+    def _describe(self, planner: VolumePlanner, choices: Sequence[Choice]) -> Iterator[str]:
+        backup, missing = planner.subject.backup, planner.missing
+        if backup and missing:
+            taken_at = format_time(backup.manifest.taken_at)
+            yield f"This creates {', '.join(missing)}, from the backup of {taken_at}."
+        restores = [each.restore for each in choices]
+        if not restores:
+            return
+        is_kept = all(restore.keeps_existing for restore in restores)
+        yield f"This restores{', unless their nodes still have them' if is_kept else ''}:"
+        yield from restore_list.plan_lines(restores)
+        for each in choices:
+            yield from option_lines(each.skipped, self.request.command)
+        if running := sorted({name for each in restores for name in each.services} - set(missing)):
+            yield f"Once all is downloaded, the tasks of {', '.join(running)} are replaced."
+
+    def _why_not_saved(self, planner: VolumePlanner, restore: VolumeRestore) -> str:
         if not restore.source:
-            return restore
-        subject = f"What {restore.source} has in {' and '.join(restore.names)} now"
-        reason = "a rehearsal writes nothing" if self.spec.rehearsal else ""
-        if reason := reason or planner.why_not_saved(restore):
-            self.say(one_line(f"{subject} CANNOT be backed up first, because {reason}."))
-            self.say("It is kept on that node, but no command can undo this restore.")
-            return replace(restore, source="", source_id="")
-        self.say(f"{subject} is backed up first, so that you can undo this.")
-        return restore
+            return ""
+        if self.spec.rehearsal:
+            return "a rehearsal writes nothing"
+        return planner.why_not_saved(restore)
 
-    def _finish(
-        self, planner: VolumePlanner, restores: Sequence[VolumeRestore], created: Sequence[str]
-    ) -> None:
+    def _plan_empty_start(self, planner: VolumePlanner) -> RestorePlan:
+        """Plan to end the restores that the services wait for (--empty). No volume is changed."""
+        records, subject = planner.records, planner.subject
+        names = {service.name for service in subject.services}
+        volumes = {*subject.volumes}
+        for _, lost in records.lost_volumes():
+            if any(backup_volumes.mounts(service, lost.name) for service in subject.services):
+                volumes.add(lost.name)
+        own = [
+            each
+            for each in records.restores
+            if each.state != "ended" and (names & set(each.services) or volumes & set(each.names))
+        ]
+        for each in own:
+            refuse_if_set_aside(each, records, self.request.directory)
+        names |= {name for each in own for name in each.services}
+        volumes |= {name for each in own for name in each.names}
+        locations = records.locations(planner.swarm)
+        recorded = {name for each in subject.services for name in locations.volumes_of(each)}
+        unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
+        volumes.update(unreachable)
+        if not (own or planner.missing or volumes or any(map(holds.is_held, subject.services))):
+            return RestorePlan(planner, [f"{self.request.name} is not waiting for any volume."])
+        starting = ", ".join(sorted(names)) or "a service"
+        lines = [
+            *self._describe(planner, ()),
+            f"This lets {starting} start without a restore. The backups stay in the storage.",
+        ]
+        given_up = VolumeRestore(
+            backup_volumes.new_id(planner.now),
+            planner.now,
+            tuple(WantedVolume(name, {}) for name in sorted(volumes)),
+            tuple(sorted(names)),
+            state="ended",
+            replaces=tuple(sorted({repository.name for repository, _ in records.lost_volumes()})),
+            forgets=tuple(sorted(unreachable)),
+        )
+        ended = [each.superseded("it was given up") for each in own]
+        return RestorePlan(planner, lines, f"Start {starting} without the data?", [given_up], ended)
+
+    # -- Carrying a plan out
+
+    def _begin(self, plan: RestorePlan, lock: DataLock) -> None:
+        for restore in (*plan.restores, *plan.ended):
+            key = plan.planner.records.keys.volume_restore(restore.id)
+            lock.transact(Op("set", key, json_records.dump(restore)))
+        running = [each for each in (*plan.restores, *plan.begun) if each.is_running]
+        held = {name for each in running for name in each.services}
+        lock.confirm()
+        self._create_services(plan.planner.subject, plan.planner.missing, held)
+        for move in plan.moves:
+            placement.pin_services(self.host, move)
+
+    def _finish(self, plan: RestorePlan) -> None:
+        """Wait until the volumes are in place and the services are up."""
+        if self.request.is_empty:
+            names = plan.restores[0].services
+            waiting.until_released(self.host, names)
+            self.say(f"Nothing holds {', '.join(names) or 'a service'} any more.")
+            waiting.until_up(self.host, (), names, self.request.directory, self.say)
+            return
+        restores, created = [*plan.restores, *plan.begun], plan.planner.missing
         finished = waiting.until_finished(self.spec, self.host, restores, self.say)
         records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
-        planner = replace(planner, records=records, swarm=swarm)
+        planner = replace(plan.planner, records=records, swarm=swarm)
         for each in finished:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
                 self.say(f"  {shlex.join(undo_command(each, planner))}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
+
+    def _restore_object(self) -> None:
+        request = self.request
+        kind, name, new_name = request.kind, request.name, request.new_name or request.name
+        if new_name in contents.index_by_name(self.tools.swarm_contents(), kind):
+            raise RefusedError(
+                f"the Swarm has a {kind} {new_name}: remove it first, if it is to be replaced, or "
+                "give the restored one another name with --as"
+            )
+        backup = next(
+            (each for each in self._backups() if name in each.objects_by_name(kind)), None
+        )
+        if backup is None:
+            raise RefusedError(self._why_not_found())
+        taken_at = format_time(backup.manifest.taken_at)
+        self.say(f"This creates the {kind} {new_name}, from the backup of {taken_at}.")
+        if not request.is_plan:
+            create_from_backup(kind, name, backup, self.tools, self.say, new_name=request.new_name)
+
+    def _create_services(
+        self, subject: RestoreSubject, names: Sequence[str], held: set[str]
+    ) -> None:
+        if subject.backup is None:
+            return
+        for name in names:
+            service = subject.backup.services[name]
+            create_from_backup(
+                "service",
+                name,
+                subject.backup,
+                self.tools,
+                self.say,
+                is_held=name in held and not service.is_job,
+            )
+            if name not in held and not self.spec.backups.volumes.repository:
+                for line in backup_list.describe_volumes(subject.backup, [service.data]):
+                    self.say(line)
 
     # -- Resolving the request
 
@@ -325,130 +512,18 @@ class RestoreOperation:
             return True
         return manifest.lineage in (records.lineage(self.host), *self.request.selection.sources)
 
-    # -- Changing the cluster
 
-    def _restore_object(self) -> None:
-        request = self.request
-        kind, name, new_name = request.kind, request.name, request.new_name or request.name
-        if new_name in contents.index_by_name(self.tools.swarm_contents(), kind):
-            raise RefusedError(
-                f"the Swarm has a {kind} {new_name}: remove it first, if it is to be replaced, or "
-                "give the restored one another name with --as"
-            )
-        backup = next(
-            (each for each in self._backups() if name in each.objects_by_name(kind)), None
-        )
-        if backup is None:
-            raise RefusedError(self._why_not_found())
-        taken_at = format_time(backup.manifest.taken_at)
-        self.say(f"This creates the {kind} {new_name}, from the backup of {taken_at}.")
-        if not request.is_plan:
-            create_from_backup(kind, name, backup, self.tools, self.say, new_name=request.new_name)
-
-    def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
-        """Refuse if a replica that is stopped for its restore could start next to another one."""
-        targets = {restore.node for restore in restores}
-        services = [
-            service
-            for restore in restores
-            for service in swarm.services_of(restore)
-            if not backup_volumes.is_single(service) and not restore.is_awaited
-            if {node.name for node in swarm.nodes_of(service)} - targets
+def _describe_saving(restore: VolumeRestore, obstacle: str) -> list[str]:
+    """Return the lines that say whether the current data is backed up first."""
+    subject = f"What {restore.source} has in {' and '.join(restore.names)} now"
+    if obstacle:
+        return [
+            one_line(f"{subject} CANNOT be backed up first, because {obstacle}."),
+            "It is kept on that node, but no command can undo this restore.",
         ]
-        local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
-        if objection := data_objection([each for each in local_data if each.node in targets]):
-            raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
-
-    def _say_plan(
-        self, subject: RestoreSubject, missing: Sequence[str], choices: Sequence[Choice]
-    ) -> None:
-        if subject.backup and missing:
-            taken_at = format_time(subject.backup.manifest.taken_at)
-            self.say(f"This creates {', '.join(missing)}, from the backup of {taken_at}.")
-        restores = [each.restore for each in choices]
-        if not restores:
-            return
-        is_kept = all(restore.keeps_existing for restore in restores)
-        self.say(f"This restores{', unless their nodes still have them' if is_kept else ''}:")
-        for line in restore_list.plan_lines(restores):
-            self.say(line)
-        for each in choices:
-            for line in option_lines(each.skipped, self.request.command):
-                self.say(line)
-        if running := sorted({name for each in restores for name in each.services} - set(missing)):
-            self.say(f"Once all is downloaded, the tasks of {', '.join(running)} are replaced.")
-
-    def _record(self, restores: Sequence[VolumeRestore], records: ClusterRecords) -> None:
-        for restore in restores:
-            key = records.keys.volume_restore(restore.id)
-            self.host.consul.transact(Op("set", key, json_records.dump(restore)))
-
-    def _create_services(
-        self, subject: RestoreSubject, names: Sequence[str], held: set[str]
-    ) -> None:
-        if subject.backup is None:
-            return
-        for name in names:
-            service = subject.backup.services[name]
-            create_from_backup(
-                "service",
-                name,
-                subject.backup,
-                self.tools,
-                self.say,
-                is_held=name in held and not service.is_job,
-            )
-            if name not in held and not self.spec.backups.volumes.repository:
-                for line in backup_list.describe_volumes(subject.backup, [service.data]):
-                    self.say(line)
-
-    def _start_empty(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
-        """Cancel the restores that the services are waiting for (--empty). No volume is changed."""
-        records, subject = planner.records, planner.subject
-        names = {service.name for service in subject.services}
-        volumes = {*subject.volumes}
-        for _, lost in records.lost_volumes():
-            if any(backup_volumes.mounts(service, lost.name) for service in subject.services):
-                volumes.add(lost.name)
-        own = [
-            each
-            for each in records.restores
-            if each.state != "ended" and (names & set(each.services) or volumes & set(each.names))
-        ]
-        for each in own:
-            refuse_if_set_aside(each, records, self.request.directory)
-        names |= {name for each in own for name in each.services}
-        volumes |= {name for each in own for name in each.names}
-        locations = records.locations(planner.swarm)
-        recorded = {name for each in subject.services for name in locations.volumes_of(each)}
-        unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
-        volumes.update(unreachable)
-        if not (own or missing or volumes or any(map(holds.is_held, subject.services))):
-            self.say(f"{self.request.name} is not waiting for any volume.")
-            return
-        self._say_plan(subject, missing, ())
-        starting = ", ".join(sorted(names)) or "a service"
-        self.say(f"This lets {starting} start without a restore. The backups stay in the storage.")
-        if self.request.is_plan:
-            return
-        self.confirm(f"Start {starting} without the data?")
-        given_up = VolumeRestore(
-            backup_volumes.new_id(planner.now),
-            planner.now,
-            tuple(WantedVolume(name, {}) for name in sorted(volumes)),
-            tuple(sorted(names)),
-            state="ended",
-            replaces=tuple(sorted({repository.name for repository, _ in records.lost_volumes()})),
-            forgets=tuple(sorted(unreachable)),
-        )
-        ended = [
-            replace(each, state="ended", error=each.error or "it was given up") for each in own
-        ]
-        self._record([given_up, *ended], records)
-        self._create_services(subject, missing, set())
-        waiting.until_released(self.host, names)
-        self.say(f"Nothing holds {starting} any more.")
-        waiting.until_up(self.host, (), names, self.request.directory, self.say)
+    if restore.source:
+        return [f"{subject} is backed up first, so that you can undo this."]
+    return []
 
 
 def _time_of(name: str) -> float:

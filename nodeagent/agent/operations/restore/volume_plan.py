@@ -55,6 +55,10 @@ class RestoreRequest:
             words += [option, value] if value else []
         return words
 
+    @property
+    def whole_command(self) -> tuple[str, ...]:
+        return (*self.command, *self.selection.words, *["--empty"] * self.is_empty)
+
 
 @frozen_dataclass
 class RestoreSubject:
@@ -79,6 +83,20 @@ class VolumePlanner:
     @property
     def services(self) -> dict[str, SwarmService]:
         return {service.name: service for service in self.subject.services} | self.swarm.by_name
+
+    @property
+    def missing(self) -> list[str]:
+        """The services that have to be created from the cluster backup."""
+        return [each.name for each in self.subject.services if each.name not in self.swarm.by_name]
+
+    @property
+    def begun(self) -> list[VolumeRestore]:
+        """The running restores that the same command has recorded, if their nodes are live."""
+        command, live = self.request.whole_command, self.records.nodes
+        own = [
+            each for each in self.records.restores if each.is_running and each.command == command
+        ]
+        return own if all(each.node in live for each in own) else []
 
     @cached_property
     def _locations(self) -> Locations:
@@ -356,7 +374,7 @@ class VolumePlanner:
             replaces=tuple(sorted(lost)),
             source=source,
             source_id=self.records.nodes[source].consul_id if source else "",
-            command=(*request.command, *request.selection.words),
+            command=request.whole_command,
         )
 
     def _has_data_to_save(self, restore: VolumeRestore) -> bool:
@@ -405,8 +423,8 @@ class VolumePlanner:
         for earlier in [each for restore in restores for each in self._superseded(restore)]:
             refuse_if_set_aside(earlier, self.records, self.request.directory)
             if earlier.is_unfinished:
-                earlier = replace(earlier, error="another restore has taken its place", replaces=())
-            ended[earlier.id] = replace(earlier, state="ended")
+                earlier = replace(earlier, error="", replaces=())
+            ended[earlier.id] = earlier.superseded("another restore has taken its place")
         return list(ended.values())
 
 

@@ -175,6 +175,7 @@ class MovingCluster:
         self.restic_version, self.is_storage_down = (0, 18), False
         self.changed: Callable[[], None] = lambda: None  # is called after each change
         self.before_round: Callable[[], None] = lambda: None
+        self.confirm: Callable[[str], None] = lambda _question: None
         self.idle_nodes: list[str] = []  # whose agents do nothing
         self.said: list[str] = []
         self.service = service("db", *NAMES)
@@ -360,8 +361,9 @@ class MovingCluster:
             self.round()
 
         def transact(*ops):
-            host.consul.transact(*ops)
+            is_applied = host.consul.transact(*ops)
             self.changed()
+            return is_applied
 
         clock, consul = (
             Mock(wraps=host.clock, wait=wait),
@@ -369,7 +371,7 @@ class MovingCluster:
         )
         spec, own_host = self.server.spec, replace(host, clock=clock, consul=consul)
         if verb == "move":
-            Move(spec, own_host, name, words[0], directory, self.said.append).run()
+            Move(spec, own_host, name, words[0], directory, self.said.append, self.confirm).run()
             return
         assert verb == "restore"
         options = dict(zip(words[::2], words[1::2], strict=False))
@@ -377,4 +379,4 @@ class MovingCluster:
         selection = Selection.parse(options.get("--at", ""), sources)
         request = RestoreRequest("", name, directory, selection, options.get("--node", ""))
         request = replace(request, is_empty="--empty" in words)
-        RestoreOperation(spec, own_host, Mock(), request, self.said.append).run()
+        RestoreOperation(spec, own_host, Mock(), request, self.said.append, self.confirm).run()

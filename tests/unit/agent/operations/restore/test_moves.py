@@ -25,13 +25,6 @@ MOVE = "nodeagent move demo db worker22"
 RESTORE = "nodeagent restore demo db"
 
 
-@pytest.fixture
-def cluster(tmp_path, monkeypatch):
-    made = MovingCluster(tmp_path, monkeypatch)
-    yield made
-    made.stop_task()
-
-
 def commands_in(text):
     return re.findall(r"^ +((?:nodeagent|docker) .*)$", text, re.MULTILINE)
 
