@@ -173,9 +173,8 @@ class CheckedShell:
             return
         witnesses = 0
         for line in sorted(self._listed, key=lambda each: each.role != "server"):
-            with contextlib.suppress(LoginError, HostKeyMismatch):
-                with self._checked(line.ssh):
-                    witnesses += bool(self._identity(line.ssh).fingerprints)
+            with contextlib.suppress(LoginError, HostKeyMismatch), self._checked(line.ssh):
+                witnesses += bool(self._identity(line.ssh).fingerprints)
             if witnesses == 2:
                 return
         if self._learned:
