@@ -17,12 +17,10 @@ from nodeagent.agent.features.volume_backups import repositories, restore_coordi
 from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
-from nodeagent.agent.operations.restore import locking, placement, volume_plan, waiting
-from nodeagent.core import json_records
+from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
-from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes
@@ -72,6 +70,7 @@ class Move:
                 waiting.until_up(self.host, (), move.services, self.directory, self.say)
             return
         self._check_nodes(move, records, swarm)
+        self._records_of(move, records)
         self._check_storage()
         self._say_plan(move, records, swarm)
         if self.is_plan:
@@ -257,8 +256,6 @@ class Move:
     def _begin(self, move: VolumeRestore, lock: DataLock) -> VolumeRestore:
         """Pin the services and record the move; return it as it is recorded."""
         records = ClusterRecords.read(self.spec, self.host)
-        earlier = [each for each in records.restores if set(each.names) & set(move.names)]
-        ended = [replace(each, state="ended") for each in earlier if each.state == "done"]
         if missing := [name for name in (move.node, move.source) if name not in records.nodes]:
             raise RefusedError(f"{missing[0]} has gone down, so nothing was moved")
         move = replace(
@@ -269,12 +266,25 @@ class Move:
         advice = list(placement.stack_file_lines(move, SwarmListing.read(self.host)))
         lock.confirm()
         placement.pin_services(self.host, move)
-        keys = records.keys
-        lock.transact(
-            *(Op("set", keys.volume_restore(r.id), json_records.dump(r)) for r in (*ended, move))
-        )
-        self._advice.extend(advice)
-        return move
+        for _ in range(recording.MAX_ATTEMPTS):
+            records = ClusterRecords.read(self.spec, self.host)
+            [ops] = recording.transactions(records, self._records_of(move, records))
+            if lock.transact(*ops):
+                self._advice.extend(advice)
+                return move
+        raise locking.outdated_plan_error(move.command)
+
+    def _records_of(self, move: VolumeRestore, records: ClusterRecords) -> list[VolumeRestore]:
+        """Return a move and the earlier restores that end with it; raises RefusedError."""
+        written = [move]
+        for each in records.restores:
+            if each.state != "ended" and set(each.names) & set(move.names):
+                if each.is_unfinished:
+                    raise volume_plan.busy_error(each, self.directory)
+                written.append(replace(each, state="ended"))
+        if not recording.fits_one_transaction(records, written):
+            raise RefusedError(f"{len(move.names)} volumes are too many to record in one move")
+        return written
 
     def _finish(
         self, move: VolumeRestore, lock: DataLock | None, *, may_return: bool = True

@@ -313,6 +313,12 @@ class VolumeRestore:
         return self.source not in ("", self.node)
 
     @property
+    def relocates(self) -> bool:
+        """Whether a user has sent the volumes away from their last node, which may be lost."""
+        last_node = self.repository.rpartition("-")[0]
+        return self.changes_node or (last_node not in ("", self.node) and not self.is_automatic)
+
+    @property
     def holds_services(self) -> bool:
         """Whether it restricts where its services run. They keep running during a download."""
         if self.state == "downloading":

@@ -24,9 +24,11 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateService
+from nodeagent.agent.features.volume_backups import pinning
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import backup_volumes
@@ -128,7 +130,8 @@ def _advanced(
     """Return a restore in the state that follows from the nodes' reports and the tasks."""
     if restore.state == "done":
         have_started = all(
-            _has_started(service, records, swarm) for service in swarm.services_of(restore)
+            _has_started(service, records, swarm) and not _due_pin(service, records)
+            for service in swarm.services_of(restore)
         )
         return replace(restore, state="ended") if have_started else restore
     if restore.state == "returning":
@@ -370,9 +373,21 @@ def _constrain_services(
                 reason = f"add the constraint by which {service.name} waits for its volumes"
                 spec = with_constraints(service, [*others, text])
                 yield UpdateService(service, spec, reason, refusal_key)
+            elif pinned := _due_pin(service, records):
+                reason = f"pin {service.name} to its volumes"
+                yield UpdateService(service, pinned, reason, refusal_key)
         elif _is_release_due(service, records, now):
             reason = f"remove the constraint by which {service.name} has waited for its volumes"
             yield UpdateService(service, with_constraints(service, others), reason, refusal_key)
+
+
+def _due_pin(service: SwarmService, records: ClusterRecords) -> JsonObject | None:
+    """Return the spec with a pin that the service still needs, as after a killed command."""
+    for restore in _holding(service, records.restores):
+        spec = pinning.pinned(service, restore)
+        if restore.state == "done" and restore.relocates and spec != service.spec:
+            return spec
+    return None
 
 
 def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:

@@ -3,6 +3,7 @@
 - restore.py resolves the request, prints the plan and records it.
 - volume_plan.py chooses the volumes, their snapshots and their nodes.
 - locking.py keeps other commands away from those volumes and nodes.
+- recording.py writes the plan to Consul in one transaction.
 - placement.py constrains services whose volumes go to another node.
 - swarm_objects.py recreates services, secrets, configs and networks.
 - waiting.py follows the restore until the services are up.

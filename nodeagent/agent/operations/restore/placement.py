@@ -4,27 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from nodeagent.agent.features.volume_backups import pinning
 from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.operations.restore.waiting import POLL_S
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import parse_constraints
-from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
-
-_KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
 
 
 def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
     """Raise RefusedError unless the services can run on the target node once they are pinned."""
     node, commands = swarm.ready_node(restore.node), []
     for service in swarm.services_of(restore):
-        pinned = SwarmService.with_spec(_pinned(service, restore))
+        pinned = SwarmService.with_spec(pinning.pinned(service, restore))
         commands += pins.commands_to_admit(pinned, node) if node else []
     if commands:
         names = ", ".join(restore.services)
@@ -33,33 +31,16 @@ def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
         raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
 
 
-def _single_node_constraints(service: SwarmService) -> list[str]:
-    constraints = parse_constraints(service.template)
-    return [each.text for each in constraints if each.key in _KEYS_OF_ONE_NODE and each.wants_equal]
-
-
-def _pin_of(service: SwarmService, restore: VolumeRestore) -> str:
-    own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
-    pins = list(map(location_constraint, own))
-    present = [each.replace(" ", "") for each in service.template.constraints]
-    return next((pin for pin in pins if pin in present), "".join(pins[:1]))
-
-
-def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
-    """Return a service's spec with its volume's constraint in place of any that names a node."""
-    pin, replaced = _pin_of(service, restore), _single_node_constraints(service)
-    constraints = [each for each in service.template.constraints if each not in replaced]
-    if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
-        return service.spec
-    return with_constraints(service, list(dict.fromkeys([*constraints, pin])))
+def unpinned(restore: VolumeRestore, swarm: SwarmListing) -> list[tuple[SwarmService, JsonObject]]:
+    """Return the services that lack their pin, each with the spec that has it."""
+    specs = [(each, pinning.pinned(each, restore)) for each in swarm.services_of(restore)]
+    return [(service, spec) for service, spec in specs if spec != service.spec]
 
 
 def pin_services(host: Host, restore: VolumeRestore) -> None:
     """Pin the services; raises HostError. A task on the live copy keeps running."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
-        swarm = SwarmListing.read(host)
-        specs = [(each, _pinned(each, restore)) for each in swarm.services_of(restore)]
-        left = [(service, spec) for service, spec in specs if spec != service.spec]
+        left = unpinned(restore, SwarmListing.read(host))
         if not left:
             return
         for service, spec in left:
@@ -71,7 +52,10 @@ def pin_services(host: Host, restore: VolumeRestore) -> None:
 def stack_file_lines(restore: VolumeRestore, swarm: SwarmListing) -> Iterator[str]:
     """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
     for service in backup_volumes.users(swarm.by_name, restore.names):
-        if _pinned(service, restore) != service.spec:
-            replaced, pin = _single_node_constraints(service), _pin_of(service, restore)
+        if pinning.pinned(service, restore) != service.spec:
+            replaced, pin = (
+                pinning.single_node_constraints(service),
+                pinning.pin_of(service, restore),
+            )
             advice = pins.stack_file_advice(service.name, replaced, pin)
             yield f"{advice[0].upper()}{advice[1:]}"

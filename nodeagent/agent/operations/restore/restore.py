@@ -16,23 +16,23 @@ from functools import cached_property
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
-from nodeagent.agent.operations.restore import locking, placement, waiting
+from nodeagent.agent.operations.restore import locking, placement, recording, waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
     RestoreSubject,
     VolumePlanner,
     refuse_if_set_aside,
+    too_large_error,
     undo_command,
 )
 from nodeagent.agent.steps.disruption import swarm_local_data
-from nodeagent.core import json_records, paths
+from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
-from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, restore_advice
@@ -87,7 +87,9 @@ class RestorePlan:
 
     @property
     def changes_nothing(self) -> bool:
-        return not (self.restores or self.planner.missing)
+        swarm = self.planner.swarm
+        lacks_pins = any(placement.unpinned(move, swarm) for move in self.moves)
+        return not (self.restores or self.ended or self.planner.missing or lacks_pins)
 
     def is_same_as(self, other: RestorePlan) -> bool:
         """Whether both plans do the same, although they were made at different times."""
@@ -134,9 +136,9 @@ class RestoreOperation:
         if plan.question:
             self.confirm(plan.question)
         with self._lock(plan).held(self.say) as lock:
-            present = self._plan_again(plan, lock)
-            self._begin(present, lock)
-            self._finish(present)
+            recorded = self._record(plan, lock)
+            self._prepare_services(recorded, lock)
+            self._finish(recorded)
 
     # -- Planning
 
@@ -178,18 +180,33 @@ class RestoreOperation:
         if self.request.is_empty:
             return self._plan_empty_start(planner)
         if planner.begun and not self.request.is_plan:
-            lines = ["This restore has already started, and is resumed."]
-            return RestorePlan(planner, lines, begun=planner.begun)
+            return self._plan_rest(planner)
         wanted = planner.wanted() if self.spec.backups.volumes.repository else []
         if not wanted and not planner.missing and not self.request.keep:
             raise RefusedError(self._why_nothing_to_restore())
         return self._plan_volumes(planner, wanted)
+
+    def _plan_rest(self, planner: VolumePlanner) -> RestorePlan:
+        """Plan whatever an earlier run of the same command has left undone."""
+        wanted = planner.not_begun()
+        rest = self._plan_volumes(planner, wanted) if wanted else RestorePlan(planner, ())
+        running = [each for each in planner.begun if each.is_running]
+        ended = {each.id: each for each in (*planner.superseded(running), *rest.ended)}
+        return replace(
+            rest,
+            lines=["This restore has already started, and is resumed.", *rest.lines],
+            ended=list(ended.values()),
+            begun=planner.begun,
+            moves=[*rest.moves, *filter(planner.leaves_node, running)],
+        )
 
     def _plan_volumes(self, planner: VolumePlanner, wanted: Sequence[VolumeRestore]) -> RestorePlan:
         records, swarm = planner.records, planner.swarm
         choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
         chosen = [each.restore for each in choices]
         ended = planner.superseded(chosen)
+        if not recording.fits_one_transaction(records, [*chosen, *ended]):
+            raise too_large_error(self.request, chosen)
         self._check_replicas(chosen, swarm)
         moves = list(filter(planner.leaves_node, chosen))
         for move in filter(lambda each: each.changes_node, moves):  # its services still run
@@ -283,12 +300,22 @@ class RestoreOperation:
 
     # -- Carrying a plan out
 
-    def _begin(self, plan: RestorePlan, lock: DataLock) -> None:
-        for restore in (*plan.restores, *plan.ended):
-            key = plan.planner.records.keys.volume_restore(restore.id)
-            lock.transact(Op("set", key, json_records.dump(restore)))
-        running = [each for each in (*plan.restores, *plan.begun) if each.is_running]
-        held = {name for each in running for name in each.services}
+    def _record(self, confirmed: RestorePlan, lock: DataLock) -> RestorePlan:
+        """Plan again and record that plan, which is returned.
+
+        Only --empty can need several transactions. Each of its records is valid without the others.
+        """
+        for _ in range(recording.MAX_ATTEMPTS):
+            plan = self._plan_again(confirmed, lock)
+            found = recording.transactions(plan.planner.records, [*plan.restores, *plan.ended])
+            if all(lock.transact(*ops) for ops in found):
+                return plan
+        raise locking.outdated_plan_error(self.request.whole_command)
+
+    def _prepare_services(self, plan: RestorePlan, lock: DataLock) -> None:
+        """Create the missing services, and pin those whose volumes go to another node."""
+        restores = [*plan.restores, *plan.begun]
+        held = {name for each in restores if each.state != "ended" for name in each.services}
         lock.confirm()
         self._create_services(plan.planner.subject, plan.planner.missing, held)
         for move in plan.moves:

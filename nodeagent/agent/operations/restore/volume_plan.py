@@ -91,12 +91,13 @@ class VolumePlanner:
 
     @property
     def begun(self) -> list[VolumeRestore]:
-        """The running restores that the same command has recorded, if their nodes are live."""
-        command, live = self.request.whole_command, self.records.nodes
-        own = [
-            each for each in self.records.restores if each.is_running and each.command == command
-        ]
-        return own if all(each.node in live for each in own) else []
+        """The restores that the same command has recorded, if some still run, on live nodes."""
+        command = self.request.whole_command
+        own = [each for each in self.records.restores if each.command == command]
+        running = [each for each in own if each.is_running]
+        if not running or any(each.node not in self.records.nodes for each in running):
+            return []
+        return [each for each in own if each.at >= running[0].at]
 
     @cached_property
     def _locations(self) -> Locations:
@@ -131,6 +132,17 @@ class VolumePlanner:
             services = tuple(sorted({*restore.services, *readers}))
             restores += [replace(restore, volumes=volumes, services=services)] if volumes else []
         return restores
+
+    def not_begun(self) -> list[VolumeRestore]:
+        """Return what `begun` lacks. Release 0.5.0 could be killed between two of its records."""
+        begun = self.begun
+        if begun[0].batch == _batch_id(begun[0].at, begun):
+            return []
+        return [
+            restore
+            for restore in self.wanted()
+            if not any(self._replaces(restore, each) for each in begun)
+        ]
 
     def _volumes_restored_together(
         self, place: VolumeRestore, subjects: set[str]
@@ -365,7 +377,7 @@ class VolumePlanner:
             id=backup_volumes.new_id(self.now, restore.node, restore.names),
             services=tuple(service.name for service in services),
             state="downloading",
-            batch=backup_volumes.new_id(self.now, [each.names for each in batch]),
+            batch=_batch_id(self.now, batch),
             is_awaited=is_new
             or is_held
             or any(each.is_awaited and each.is_unfinished for each in superseded),
@@ -405,22 +417,25 @@ class VolumePlanner:
 
     def _superseded(self, restore: VolumeRestore) -> list[VolumeRestore]:
         """Return the earlier restores that this restore replaces."""
-        has_one_node = all(
-            backup_volumes.is_single(self.services[name]) for name in restore.services
-        )
-        return [
-            each
-            for each in self.records.restores
-            if each.state != "ended" and set(each.names) & set(restore.names)
-            if each.repository == restore.repository
-            or (each.node and each.node == restore.node)
-            or (has_one_node and set(each.services) & set(restore.services))
-        ]
+        active = [each for each in self.records.restores if each.state != "ended"]
+        return [each for each in active if self._replaces(restore, each)]
+
+    def _replaces(self, restore: VolumeRestore, other: VolumeRestore) -> bool:
+        """Whether two restores are for the same copy of a volume."""
+        if set(other.names).isdisjoint(restore.names):
+            return False
+        if other.repository == restore.repository or (other.node and other.node == restore.node):
+            return True
+        services = [self.services[name] for name in restore.services if name in self.services]
+        has_one_node = all(map(backup_volumes.is_single, services))
+        return has_one_node and not set(other.services).isdisjoint(restore.services)
 
     def superseded(self, restores: Sequence[VolumeRestore]) -> list[VolumeRestore]:
         """Return the earlier restores that end when these begin; raises RefusedError."""
         ended = {}
         for earlier in [each for restore in restores for each in self._superseded(restore)]:
+            if earlier in restores:  # it is being resumed
+                continue
             refuse_if_set_aside(earlier, self.records, self.request.directory)
             if earlier.is_unfinished:
                 earlier = replace(earlier, error="", replaces=())
@@ -471,6 +486,26 @@ def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
     work = "move" if restore.is_move else "restore"
     names = " and ".join(restore.names)
     return RefusedError(f"another {work} of {names} has not finished. To continue it:\n  {command}")
+
+
+def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) -> RefusedError:
+    """Return the refusal of a plan that one transaction cannot record, with its parts."""
+    lines = ["nothing was changed, because that is too much to restore at once. Run instead:"]
+    for restore in restores:
+        part = replace(request, kind="", name="".join(restore.services[:1]), new_name="")
+        if request.new_name or not restore.services:
+            volume = restore.volumes[0]
+            new_name = volume.name if volume.former_name else ""
+            part = replace(request, kind="volume", name=volume.stored_name, new_name=new_name)
+        if sum(not set(each.names).isdisjoint(restore.names) for each in restores) > 1:
+            selection = replace(request.selection, sources=(_node_of(restore.repository),))
+            part = replace(part, selection=selection)
+        lines.append(f"  {shlex.join(part.whole_command)}")
+    return RefusedError("\n".join(dict.fromkeys(lines)))
+
+
+def _batch_id(at: float, restores: Sequence[VolumeRestore]) -> str:
+    return backup_volumes.new_id(at, sorted(each.names for each in restores))
 
 
 def _node_of(repository: str) -> str:

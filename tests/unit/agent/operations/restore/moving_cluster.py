@@ -179,6 +179,7 @@ class MovingCluster:
         self.idle_nodes: list[str] = []  # whose agents do nothing
         self.said: list[str] = []
         self.service = service("db", *NAMES)
+        self.others: dict[str, SwarmService] = {}  # further services, which get no tasks
         self.task_node = ""
         self._task: Any = None
         self._directories: list[int] = []
@@ -199,7 +200,7 @@ class MovingCluster:
         machine = self.world.machines[name]
         vars(machine.engine).update(
             volumes=self.engines[name].volumes,
-            swarm_services=lambda: [self.service],
+            swarm_services=lambda: [self.service, *self.others.values()],
             swarm_service_tasks=lambda: [SwarmTask(self._task)] if self._task else [],
             swarm_update_service=self._update_service,
         )
@@ -222,11 +223,13 @@ class MovingCluster:
         self._update_service(self.service, with_constraints(self.service, [*constraints]), False)
 
     def _update_service(self, seen, spec, is_by_nodeagent=True) -> str:
-        if seen.version == self.service.version:
-            version = {"Index": seen.version + 1}
-            self.service = SwarmService(
-                {"ID": "db", "Version": version, "Spec": copy.deepcopy(spec)}
-            )
+        if seen.version == self.others.get(seen.name, self.service).version:
+            entry = {"ID": seen.id, "Version": {"Index": seen.version + 1}}
+            updated = SwarmService({**entry, "Spec": copy.deepcopy(spec)})
+            if seen.name in self.others:
+                self.others[seen.name] = updated
+            else:
+                self.service = updated
             if is_by_nodeagent:
                 self.changed()
         return ""

@@ -1,0 +1,33 @@
+"""Pins a service to the volumes that a restore or a move takes to another node."""
+
+from __future__ import annotations
+
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import parse_constraints
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+
+_KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
+
+
+def single_node_constraints(service: SwarmService) -> list[str]:
+    constraints = parse_constraints(service.template)
+    return [each.text for each in constraints if each.key in _KEYS_OF_ONE_NODE and each.wants_equal]
+
+
+def pin_of(service: SwarmService, restore: VolumeRestore) -> str:
+    """Return the pin that a service has or needs; "" if each of its nodes has its own copy."""
+    own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
+    pins = list(map(location_constraint, own))
+    present = [each.replace(" ", "") for each in service.template.constraints]
+    return next((pin for pin in pins if pin in present), "".join(pins[:1]))
+
+
+def pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
+    """Return a service's spec with its volume's constraint in place of any that names a node."""
+    pin, replaced = pin_of(service, restore), single_node_constraints(service)
+    constraints = [each for each in service.template.constraints if each not in replaced]
+    if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
+        return service.spec
+    return with_constraints(service, list(dict.fromkeys([*constraints, pin])))
