@@ -106,7 +106,7 @@ class Move:
         """Return the move that this request follows, or cancels by naming the move's source."""
         records, _ = self._read()
         for last in [each for each in records.restores if self.service in each.services][-1:]:
-            is_followed = last.node == self.node and last.state != "ended"
+            is_followed = last.node == self.node and last.state != "ended" and last.changes_node
             is_cancelled = last.source == self.node and last.is_running
             if last.is_move and (is_followed or is_cancelled):
                 return last

@@ -25,6 +25,11 @@ def command(directory: str, *words: str) -> str:
     return shlex.join(["nodeagent", "restore", directory, *words])
 
 
+def subject_of(restore: VolumeRestore) -> str:
+    """Return the argument of `restore` or `move` that refers to a restore's volumes."""
+    return restore.services[0] if restore.services else f"volume/{restore.names[0]}"
+
+
 def free_node(
     restore: VolumeRestore,
     services: Iterable[SwarmService],
@@ -55,7 +60,7 @@ def fix(
     directory: str,
 ) -> str:
     """Return the command that completes a waiting or failed restore."""
-    subject = restore.services[0] if restore.services else f"volume/{restore.names[0]}"
+    subject = subject_of(restore)
     if restore.is_damaged:
         return command(directory, subject, "--at", time_before(restore), "--node", restore.node)
     if restore.fix or restore.node:
@@ -82,7 +87,11 @@ def describe(
             volumes = " and ".join(restore.names)
             error = f" ({restore.error})" if restore.error else ""
             if restore.state == "returning":
-                yield f"{name} waits until {restore.source} has put {volumes} back{error}"
+                sentence = f"{name} waits until {restore.source} has put {volumes} back{error}"
+                if not any((n.name, n.state) == (restore.source, "ready") for n in nodes):
+                    node = free_node(restore, services, nodes, restores)
+                    sentence += f"; if it is lost: {command(directory, name, '--node', node)}"
+                yield sentence
             elif restore.is_move:
                 yield f"{name} waits while {volumes} moves from {restore.source} to {restore.node}"
             elif restore.state != "waiting":

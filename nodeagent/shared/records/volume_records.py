@@ -42,7 +42,7 @@ RestoreState = Literal[
     "downloading",
     "saving",  # the services stop, and the source sets its volumes aside and backs them up
     "exchanging",
-    "done",  # the data is in place, and its services have yet to start
+    "done",  # the data is in place, or back in place, and its services have yet to start
     "returning",  # it has failed, and the source puts its volumes back
     "ended",
 ]
@@ -267,7 +267,7 @@ class VolumeRestore:
     volumes: tuple[WantedVolume, ...]
     services: tuple[str, ...]  # those that mount them
     repository: str = ""  # of the machine that last had the volumes
-    node: str = ""  # the target node
+    node: str = ""  # the target node; the source, once that has its volumes back
     consul_id: str = ""  # of that node, so that no later machine with its name carries it out
     state: RestoreState = "waiting"
     batch: str = ""  # restores of one batch exchange their volumes together, or not at all
@@ -284,7 +284,7 @@ class VolumeRestore:
     # The node whose copy is backed up and set aside first, and its id in Consul.
     source: str = ""
     source_id: str = ""
-    since: Seconds = 0.0  # when it entered its state, if it has a source
+    since: Seconds = 0.0  # when it entered its state
     is_move: bool = False  # it restores what its source has saved
     saved: tuple[VolumeBackup, ...] = ()  # snapshots of the data that it replaced
     is_save_error: bool = False  # the error occurred on the source

@@ -1,6 +1,8 @@
-"""Pins a service to the volumes that a restore or a move takes to another node."""
+"""Pins a service to the volumes that a restore or a move has put on a node."""
 
 from __future__ import annotations
+
+from collections.abc import Collection
 
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import parse_constraints
@@ -26,8 +28,14 @@ def pin_of(service: SwarmService, restore: VolumeRestore) -> str:
 
 def pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
     """Return a service's spec with its volume's constraint in place of any that names a node."""
-    pin, replaced = pin_of(service, restore), single_node_constraints(service)
+    return with_pin(service, pin_of(service, restore), single_node_constraints(service))
+
+
+def with_pin(service: SwarmService, pin: str, replaced: Collection[str] = ()) -> JsonObject:
+    """Return a service's spec with a pin in place of these constraints; unchanged if it is ""."""
     constraints = [each for each in service.template.constraints if each not in replaced]
-    if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
+    if pin not in [each.replace(" ", "") for each in constraints]:
+        constraints.append(pin)
+    if not pin or constraints == service.template.constraints:
         return service.spec
-    return with_constraints(service, list(dict.fromkeys([*constraints, pin])))
+    return with_constraints(service, constraints)

@@ -2,9 +2,9 @@
 
 A service is held by an additional constraint, which only the nodes with its data meet. The servers
 add the constraint again if a deployment removes it, and remove it once the tasks are running. A
-restored Swarm starts with these constraints. To cover the moments in which a service lacks the
-constraint, the servers also publish which volumes are awaited, and the nodes prevent containers
-from mounting them (blocking.py).
+service that does not start is pinned instead. A restored Swarm starts with these constraints. To
+cover the moments in which a service lacks the constraint, the servers also publish which volumes
+are awaited, and the nodes prevent containers from mounting them (blocking.py).
 
 Before volumes are replaced, the node that has them (the source) sets them aside and backs them up
 (set_aside.py). The target node then swaps in the downloaded snapshots (replace_volumes.py). A move
@@ -29,6 +29,7 @@ from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecor
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import backup_volumes
@@ -50,6 +51,7 @@ MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S
 RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
+START_PATIENCE_S = 60.0  # for the services to start, before a pin takes the place of their hold
 _NOT_SET_ASIDE = ("pending", "copied")
 
 
@@ -117,7 +119,7 @@ def _advance_restores(records: ClusterRecords, swarm: SwarmListing, now: float) 
             key = records.keys.volume_restore(restore.id)
             yield DeleteKeys((key,), "forget a restore of volumes that has ended")
         advanced = _advanced(restore, records, swarm, now)
-        if advanced.state != restore.state and restore.source:
+        if advanced.state != restore.state:
             advanced = replace(advanced, since=now)
         if advanced != restore:
             reason = f"record that a restore of volumes on {restore.node} is {advanced.state}"
@@ -129,13 +131,11 @@ def _advanced(
 ) -> VolumeRestore:
     """Return a restore in the state that follows from the nodes' reports and the tasks."""
     if restore.state == "done":
-        have_started = all(
-            _has_started(service, records, swarm) and not _due_pin(service, records)
-            for service in swarm.services_of(restore)
+        return (
+            replace(restore, state="ended") if _may_end(restore, records, swarm, now) else restore
         )
-        return replace(restore, state="ended") if have_started else restore
     if restore.state == "returning":
-        return _after_return(restore, records, swarm)
+        return _after_return(restore, records)
     if not restore.is_running:
         return restore
     result, save = _result(restore, records), save_result(restore, records)
@@ -240,21 +240,61 @@ def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> V
     return replace(restore, state="ended", replaces=())
 
 
-def _after_return(
-    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
-) -> VolumeRestore:
-    """Hold the services until they run on their previous nodes, or they could start anywhere."""
+def _after_return(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
+    """Once the source has its volumes back, it is the node on which the services have to start."""
     if restore.source and save_result(restore, records).state != "returned":
         return restore
     if restore.is_awaited:
         return replace(restore, state="waiting")
+    back = replace(restore, node=restore.source, consul_id=restore.source_id)
+    return replace(back, state="done", replaces=())
+
+
+def why_not_returned(restore: VolumeRestore, records: ClusterRecords) -> str:
+    """Return the error of a source that keeps failing to put its volumes back; otherwise ""."""
+    save = save_result(restore, records)
+    is_failing = restore.state == "returning" and save.state == "failed"
+    is_late = save.at - restore.since > RESPONSE_TIMEOUT_S
+    return safe_line(save.message) if is_failing and is_late else ""
+
+
+def _is_overdue(restore: VolumeRestore, now: float) -> bool:
+    return restore.state == "done" and abs(now - restore.since) > START_PATIENCE_S
+
+
+def _may_end(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, now: float
+) -> bool:
+    """Whether no service needs its hold any more, to keep it on the nodes with its data."""
+    is_overdue = _is_overdue(restore, now)
+    if restore.is_awaited and not is_overdue and set(restore.services) - swarm.by_name.keys():
+        return False  # its command is about to create them
     for service in swarm.services_of(restore):
-        before = restore.other_nodes.get(service.name, ())
-        tasks = [task for task in swarm.tasks if task.service_id == service.id]
-        is_back = any(_is_started(task) and task.node_id in before for task in tasks)
-        if before and (service.is_global or service.replicas) and not is_back:
-            return restore
-    return replace(restore, state="ended", replaces=())
+        own = _holding(service, records.restores)
+        if any(each.state != "done" for each in own) or _due_pin(service, records, swarm, now):
+            return False
+        is_safe = is_overdue and _is_confined(service, own, records, swarm)
+        if not (is_safe or _has_started(service, own, records, swarm)):
+            return False
+    return True
+
+
+def _is_confined(
+    service: SwarmService,
+    own: Sequence[VolumeRestore],
+    records: ClusterRecords,
+    swarm: SwarmListing,
+) -> bool:
+    """Whether a service's other constraints keep its tasks on the nodes that have its data.
+
+    The tasks of a global service cannot change their nodes.
+    """
+    if any(each in own for each in records.locations(swarm).unapplied_restores):
+        return False  # the labels that its pin refers to are about to change
+    others = [each for each in service.template.constraints if each != constraint(service.name)]
+    template = SwarmService.with_spec(with_constraints(service, others)).template
+    possible = {node.id for node in swarm.nodes if meets_constraints(template, node)}
+    return service.is_global or possible <= allowed_nodes(service, own, swarm, records)
 
 
 def _is_started(task: SwarmTask) -> bool:
@@ -263,15 +303,17 @@ def _is_started(task: SwarmTask) -> bool:
     return task.is_running or (is_one_shot and task.state == "complete")
 
 
-def _has_started(service: SwarmService, records: ClusterRecords, swarm: SwarmListing) -> bool:
+def _has_started(
+    service: SwarmService,
+    own: Sequence[VolumeRestore],
+    records: ClusterRecords,
+    swarm: SwarmListing,
+) -> bool:
     """Whether a service's tasks run on its restored volumes. Until then they need the label.
 
     A task that was killed for the exchange may still be listed as running, but it started before
     the exchange.
     """
-    own = _holding(service, records.restores)
-    if any(restore.state != "done" for restore in own):
-        return False
     exchanged_at = {}
     for restore in own:
         node = swarm.ready_node(restore.node)
@@ -373,7 +415,7 @@ def _constrain_services(
                 reason = f"add the constraint by which {service.name} waits for its volumes"
                 spec = with_constraints(service, [*others, text])
                 yield UpdateService(service, spec, reason, refusal_key)
-            elif pinned := _due_pin(service, records):
+            elif pinned := _due_pin(service, records, swarm, now):
                 reason = f"pin {service.name} to its volumes"
                 yield UpdateService(service, pinned, reason, refusal_key)
         elif _is_release_due(service, records, now):
@@ -381,13 +423,29 @@ def _constrain_services(
             yield UpdateService(service, with_constraints(service, others), reason, refusal_key)
 
 
-def _due_pin(service: SwarmService, records: ClusterRecords) -> JsonObject | None:
-    """Return the spec with a pin that the service still needs, as after a killed command."""
+def _due_pin(
+    service: SwarmService, records: ClusterRecords, swarm: SwarmListing, now: float
+) -> JsonObject | None:
+    """Return the spec with a pin that the service needs before it is released; otherwise None.
+
+    That is so if its volumes have changed nodes, or if it does not start.
+    """
     for restore in _holding(service, records.restores):
-        spec = pinning.pinned(service, restore)
-        if restore.state == "done" and restore.relocates and spec != service.spec:
+        spec = service.spec
+        if restore.has_succeeded and restore.relocates:
+            spec = pinning.pinned(service, restore)
+        elif _is_overdue(restore, now) and _is_recorded_on_target(restore, records, swarm):
+            spec = pinning.with_pin(service, pinning.pin_of(service, restore))
+        if spec != service.spec:
             return spec
     return None
+
+
+def _is_recorded_on_target(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
+) -> bool:
+    locations, target = records.locations(swarm), swarm.ready_node(restore.node)
+    return all(target in locations.nodes_of(name) for name in restore.names)
 
 
 def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:

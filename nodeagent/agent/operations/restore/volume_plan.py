@@ -12,7 +12,11 @@ from dataclasses import field, replace
 from functools import cached_property
 
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.restore_coordinator import allowed_nodes, save_result
+from nodeagent.agent.features.volume_backups.restore_coordinator import (
+    allowed_nodes,
+    save_result,
+    why_not_returned,
+)
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time
@@ -475,7 +479,8 @@ def refuse_if_set_aside(restore: VolumeRestore, records: ClusterRecords, directo
     is_live = records.report_of(restore.source, restore.source_id) is not None
     has_returned = save_result(restore, records).state == "returned"
     has_begun = restore.is_move or restore.state != "downloading"
-    if is_live and restore.is_running and has_begun and not has_returned:
+    may_return = is_live and not (has_returned or why_not_returned(restore, records))
+    if restore.is_running and has_begun and may_return:
         raise busy_error(restore, directory)
 
 

@@ -16,6 +16,7 @@ from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecor
 from nodeagent.agent.features.volume_backups.restore_coordinator import (
     UNBLOCK_TIMEOUT_S,
     save_result,
+    why_not_returned,
 )
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
@@ -65,28 +66,40 @@ def until_finished(
     spec: NodeSpec, host: Host, restores: Sequence[VolumeRestore], say: Say
 ) -> list[VolumeRestore]:
     """Return these restores once they have succeeded or failed; raises HostError."""
-    ids = {restore.id for restore in restores}
+    targets = {restore.id: restore.node for restore in restores}
     said_at: dict[str, float] = {}
     returned_s: dict[str, float] = {}
     for waited_s, records in poll(spec, host):
-        restores = [each for each in records.restores if each.id in ids]
+        restores = [each for each in records.restores if each.id in targets]
         _report_progress(restores, waited_s, said_at, say)
         running = []
         for each in restores:
-            if save_result(each, records).state == "returned":  # its services may never start
+            # Servers of release 0.5.0 wait for the services here, and those may never start.
+            if save_result(each, records).state == "returned":
                 returned_s.setdefault(each.id, waited_s)
             if each.is_running and waited_s - returned_s.get(each.id, waited_s) < CRASH_PATIENCE_S:
                 running.append(each)
         if not running:
             break
         for restore in running:
-            node = restore.source if restore.state == "returning" else restore.node
-            if node not in records.nodes and (node == restore.source or not restore.is_move):
-                raise HostError("wait for", node, "it is down, and continues when it is back")
+            _check_progress(restore, records)
     _say_results(restores, say)
-    if len(restores) < len(ids):
+    if len(restores) < len(targets):
         raise HostError("follow", "the restore", "Consul has lost its record", "run this again")
-    return list(restores)
+    return [replace(each, node=targets[each.id]) for each in restores]
+
+
+def _check_progress(restore: VolumeRestore, records: ClusterRecords) -> None:
+    """Raise an error if waiting for a running restore is futile."""
+    node = restore.source if restore.state == "returning" else restore.node
+    if node not in records.nodes and (node == restore.source or not restore.is_move):
+        raise HostError("wait for", node, "it is down, and continues when it is back")
+    if cause := why_not_returned(restore, records):
+        command = restore_advice.command(restore.command[2], restore_advice.subject_of(restore))
+        raise RestoreFailed(
+            f"{node} keeps trying to put {' and '.join(restore.names)} back, but nodeagent "
+            f"{cause}. If you cannot fix that, restore the last backup:\n  {command}"
+        )
 
 
 def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -> None:

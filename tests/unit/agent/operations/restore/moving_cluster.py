@@ -185,6 +185,7 @@ class MovingCluster:
         self._directories: list[int] = []
         self.rows = [FIRST_ROW]  # that the live copy has acknowledged
         self.is_on_live_copy = False
+        self.is_broken = False  # no new task starts
         self.may_go_back = False  # a restore is meant to replace the rows
         self.engines = {name: Engine(self, name) for name in NODES}
         self.hosts = {name: self._host(name) for name in NODES}
@@ -248,7 +249,7 @@ class MovingCluster:
             return
         node = suitable[self.pick(sorted(suitable))]
         places = [self.engines[node.name].create_volume(name).path for name in NAMES]
-        if not all(place.exists() for place in places):
+        if self.is_broken or not all(place.exists() for place in places):
             return  # the Engine fails to start it
         self._directories = [os.open(place, os.O_RDONLY) for place in places]
         now = f"{exact_time(self.server.clock.now())}Z"
