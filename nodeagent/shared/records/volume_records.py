@@ -289,6 +289,7 @@ class VolumeRestore:
     saved: tuple[VolumeBackup, ...] = ()  # snapshots of the data that it replaced
     is_save_error: bool = False  # the error occurred on the source
     forgets: tuple[str, ...] = ()  # for --empty: the volumes whose location is given up
+    abandons: tuple[str, ...] = ()  # lost volumes of its services, which start empty on its node
     command: tuple[str, ...] = ()  # as it was typed, so that the same command continues it
 
     @property

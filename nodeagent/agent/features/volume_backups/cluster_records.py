@@ -184,10 +184,10 @@ class ClusterRecords:
         A machine that took a backup after such a restore was only temporarily away.
         """
         replaced_at = {
-            (repository, volume.stored_name): restore.at
+            (repository, name): restore.at
             for restore in self.restores
             for repository in restore.replaces
-            for volume in restore.volumes
+            for name in (*(volume.stored_name for volume in restore.volumes), *restore.abandons)
         }
         for repository in self.repositories:
             for volume in () if self.is_live(repository.name) else repository.volumes:

@@ -180,9 +180,9 @@ class _Recorder:
         locations, wanted = self.locations, {}
         target = self._entry_of(restore.node, restore.consul_id)
         replaced = (restore.node, restore.source, restore.repository.rpartition("-")[0])
-        for volume in restore.names:
+        for volume in (*restore.names, *restore.abandons):
             users = {service.name for service in locations.users.get(volume, ())}
-            is_unused = not restore.services and locations.is_recorded(volume)
+            is_unused = not (restore.services and users) and locations.is_recorded(volume)
             if not (is_unused or users.intersection(restore.services)):
                 continue
             nodes = locations.nodes_of(volume) if users.difference(restore.services) else []
