@@ -333,6 +333,7 @@ class Chooser:
             each
             for each in backups
             if each.repository == restore.repository
+            or each.role == "replaced"
             or not each.services
             or not others.issuperset(each.services)
         ]
@@ -555,7 +556,9 @@ def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -
         f"nothing was changed: there is no backup of {' and '.join(chosen.missing)}{when}{together}"
     ]
     for purpose, words in alternatives_for_missing(chosen, selection):
-        lines += [purpose, f"  {shlex.join([*command, *words])}"]
+        start = command[:4] if words == ["--empty"] else command  # it allows no other option
+        end = words[: words.index("--node")] if "--node" in set(command) & set(words) else words
+        lines += [purpose, f"  {shlex.join([*start, *end])}"]
     return "\n".join(lines)
 
 

@@ -16,7 +16,7 @@ from functools import cached_property
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
-from nodeagent.agent.operations.restore import locking, placement, recording, waiting
+from nodeagent.agent.operations.restore import locking, placement, recording, together, waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
@@ -24,7 +24,7 @@ from nodeagent.agent.operations.restore.volume_plan import (
     VolumePlanner,
     refuse_if_set_aside,
     too_large_error,
-    undo_command,
+    undo_commands,
 )
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import paths
@@ -203,7 +203,7 @@ class RestoreOperation:
     def _plan_volumes(self, planner: VolumePlanner, wanted: Sequence[VolumeRestore]) -> RestorePlan:
         records, swarm = planner.records, planner.swarm
         choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
-        chosen = [each.restore for each in choices]
+        chosen = together.checked(planner, [each.restore for each in choices])
         ended = planner.superseded(chosen)
         if not recording.fits_one_transaction(records, [*chosen, *ended]):
             raise too_large_error(self.request, chosen)
@@ -215,6 +215,10 @@ class RestoreOperation:
         for restore in chosen:
             obstacle = self._why_not_saved(planner, restore)
             lines += _describe_saving(restore, obstacle)
+            for name in restore.abandons:
+                lines.append(
+                    f"{name} is given up, because its node is lost or down. It starts empty."
+                )
             restores.append(replace(restore, source="", source_id="") if obstacle else restore)
         for move in moves:
             lines += placement.stack_file_lines(move, swarm)
@@ -336,7 +340,8 @@ class RestoreOperation:
         for each in finished:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
-                self.say(f"  {shlex.join(undo_command(each, planner))}")
+                for command in undo_commands(each, planner):
+                    self.say(f"  {shlex.join(command)}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
 

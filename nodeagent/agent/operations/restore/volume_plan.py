@@ -63,6 +63,14 @@ class RestoreRequest:
     def whole_command(self) -> tuple[str, ...]:
         return (*self.command, *self.selection.words, *["--empty"] * self.is_empty)
 
+    def part_for(self, restore: VolumeRestore) -> RestoreRequest:
+        """Return the request for only one of the restores that this request consists of."""
+        if restore.services and not self.new_name:
+            return replace(self, kind="", name=restore.services[0])
+        volume = restore.volumes[0]
+        new_name = volume.name if volume.former_name else ""
+        return replace(self, kind="volume", name=volume.stored_name, new_name=new_name)
+
 
 @frozen_dataclass
 class RestoreSubject:
@@ -104,7 +112,7 @@ class VolumePlanner:
         return [each for each in own if each.at >= running[0].at]
 
     @cached_property
-    def _locations(self) -> Locations:
+    def locations(self) -> Locations:
         return self.records.locations(self.swarm)
 
     # -- Volumes
@@ -175,7 +183,7 @@ class VolumePlanner:
 
     def _without_service(self, volumes: tuple[WantedVolume, ...]) -> VolumeRestore:
         restore = VolumeRestore("", self.now, volumes, ())
-        for repository, node in self._home(self._locations.location_of(volumes[0].name)).items():
+        for repository, node in self._home(self.locations.location_of(volumes[0].name)).items():
             return replace(restore, repository=repository, node=node)
         return restore
 
@@ -183,7 +191,7 @@ class VolumePlanner:
         """Return a location as {repository: node}; the node is "" if it is not live."""
         if location is None:
             return {}
-        if self._locations.is_lost(location):
+        if self.locations.is_lost(location):
             return {location.repository: ""}
         node = location.node
         return {self.records.repository_of(node): node if node in self.records.nodes else ""}
@@ -242,7 +250,7 @@ class VolumePlanner:
 
     def _present_homes(self, service: SwarmService) -> dict[str, str]:
         """Return {repository: node} for a service's data; the node is "" if it is not live."""
-        if recorded := self._home(self._locations.location_of_service(service)):
+        if recorded := self._home(self.locations.location_of_service(service)):
             return recorded
         names = [node.name for node in self.swarm.nodes_of(service)]
         repositories = [self.records.repository_of(name) for name in names]
@@ -280,7 +288,7 @@ class VolumePlanner:
         choice.check_sources(stored, request.selection)
         stored = replace(stored, cluster=())
         own = self.records.repository_names | {each.repository for each in wanted}
-        recorded = [name for each in wanted for name in each.names if self._recorded_node(name)]
+        recorded = [name for each in wanted for name in each.names if self.recorded_node(name)]
         chooser = choice.Chooser(
             stored, request.selection, self.now, own, self.services, recorded=recorded
         )
@@ -302,8 +310,8 @@ class VolumePlanner:
             for each, restore in zip(choices, placed, strict=True)
         ]
 
-    def _recorded_node(self, volume: str) -> str:
-        location = self._locations.location_of(volume)
+    def recorded_node(self, volume: str) -> str:
+        location = self.locations.location_of(volume)
         return location.node if location else ""
 
     def _with_node(self, chosen: choice.Choice) -> VolumeRestore:
@@ -313,7 +321,7 @@ class VolumePlanner:
         source = chosen.backups[0].node
         is_source_meant = self._whole_sources and source in suitable and not request.new_name
         recorded = (
-            self._recorded_node(restore.names[0])
+            self.recorded_node(restore.names[0])
             if all(map(backup_volumes.is_single, services))
             else ""
         )
@@ -396,14 +404,14 @@ class VolumePlanner:
     def _has_data_to_save(self, restore: VolumeRestore) -> bool:
         """Whether the source has data. A lost node's replacement has none, except a stray copy."""
         node = self.swarm.ready_node(restore.source)
-        reported = self._locations.reported_volumes(node) if node else None
-        if reported is None or not all(map(self._locations.is_unreachable, restore.names)):
+        reported = self.locations.reported_volumes(node) if node else None
+        if reported is None or not all(map(self.locations.is_unreachable, restore.names)):
             return True
         return any(name in reported or name.startswith("/") for name in restore.names)
 
     def leaves_node(self, restore: VolumeRestore) -> bool:
         """Whether the restore takes its volumes away from another node, live or only recorded."""
-        recorded = {self._recorded_node(name) for name in restore.names} - {"", restore.node}
+        recorded = {self.recorded_node(name) for name in restore.names} - {"", restore.node}
         return restore.changes_node or bool(recorded)
 
     def _is_restored_already(self, services: Sequence[SwarmService]) -> bool:
@@ -447,10 +455,11 @@ class VolumePlanner:
         return list(ended.values())
 
 
-def undo_command(done: VolumeRestore, planner: VolumePlanner) -> list[str]:
-    """Return the command that restores the data which a restore has replaced.
+def undo_commands(done: VolumeRestore, planner: VolumePlanner) -> list[Sequence[str]]:
+    """Return the commands that bring back the data which a restore has replaced.
 
-    Its time and its repository identify one backup run, whatever else the storage contains.
+    A time and a repository identify one backup run, whatever else the storage contains. Volumes
+    without such a backup, because they were empty, can return to their node only in a move.
     """
     backup, saved = done.saved[0], {each.volume for each in done.saved}
     selection = choice.Selection(exact_time(backup.taken_at), (backup.repository,))
@@ -460,7 +469,11 @@ def undo_command(done: VolumeRestore, planner: VolumePlanner) -> list[str]:
     subject = RestoreSubject(services, volumes=() if services else sorted(saved))
     wanted = replace(planner, request=request, subject=subject).wanted()
     keep = sorted({name for each in wanted for name in each.names} - saved)
-    return [*replace(request, keep=tuple(keep)).command, *selection.words]
+    request = replace(request, keep=tuple(keep))
+    if not (keep and done.changes_node):
+        return [request.whole_command]
+    move = ("nodeagent", "move", request.directory, restore_advice.subject_of(done), done.source)
+    return [replace(request, node=done.node).whole_command, move]
 
 
 # -- Refusals
@@ -497,11 +510,7 @@ def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) 
     """Return the refusal of a plan that one transaction cannot record, with its parts."""
     lines = ["nothing was changed, because that is too much to restore at once. Run instead:"]
     for restore in restores:
-        part = replace(request, kind="", name="".join(restore.services[:1]), new_name="")
-        if request.new_name or not restore.services:
-            volume = restore.volumes[0]
-            new_name = volume.name if volume.former_name else ""
-            part = replace(request, kind="volume", name=volume.stored_name, new_name=new_name)
+        part = request.part_for(restore)
         if sum(not set(each.names).isdisjoint(restore.names) for each in restores) > 1:
             selection = replace(request.selection, sources=(_node_of(restore.repository),))
             part = replace(part, selection=selection)

@@ -29,6 +29,7 @@ from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
 from nodeagent.agent.operations.move import Move
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+from nodeagent.commands.restore import parse_subject
 from nodeagent.core.errors import CommandFailed
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.linux import files as linux_files
@@ -381,6 +382,8 @@ class MovingCluster:
         options = dict(zip(words[::2], words[1::2], strict=False))
         sources = [options["--from"]] if "--from" in options else []
         selection = Selection.parse(options.get("--at", ""), sources)
-        request = RestoreRequest("", name, directory, selection, options.get("--node", ""))
-        request = replace(request, is_empty="--empty" in words)
+        request = RestoreRequest(*parse_subject(name), directory, selection)
+        keep = tuple(value for option, value in itertools.pairwise(words) if option == "--keep")
+        request = replace(request, node=options.get("--node", ""), new_name=options.get("--as", ""))
+        request = replace(request, keep=keep, is_empty="--empty" in words)
         RestoreOperation(spec, own_host, Mock(), request, self.said.append, self.confirm).run()
