@@ -109,6 +109,8 @@ class Loop:
     jitter: Callable[[float, float], float] = random.uniform  # so that nodes do not act in lockstep
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
+    # Called before the node is reported as ready, which a HostError prevents.
+    before_ready: Callable[[], None] = lambda: None
     after_round: Sequence[AfterRound] = ()
     changes_made: int = 0
     wakeups: Wakeups = field(init=False)
@@ -262,12 +264,22 @@ class Loop:
                         "lock", "waiting", message, code="locked-by-other-process"
                     )
                     return Cycle((obstacle,), paused)
-                cycle = self._cycle_under_lock(spec)
+                cycle = self._confirm_ready(self._cycle_under_lock(spec))
                 self._reports.update_consul(cycle)
                 return cycle
         except HostError as error:
             obstacle = StepResult("lock", "failing", str(error))
             return Cycle((obstacle,))
+
+    def _confirm_ready(self, cycle: Cycle) -> Cycle:
+        """Call `before_ready` for a ready cycle, and report its failure as the step `agent`."""
+        try:
+            if cycle.is_ready:
+                self.before_ready()
+        except HostError as error:
+            obstacle = StepResult("agent", "failing", str(error))
+            return replace(cycle, results=(*cycle.results, obstacle))
+        return cycle
 
     def _cycle_under_lock(self, spec: NodeSpec) -> Cycle:
         """Run the kind of cycle that is due: paused, with a change of role, or ordinary."""

@@ -119,6 +119,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             )
 
         dns_server = ExternalDns(host.files, partial(_make_dns_relay, host.files))
+        loop.before_ready = shutdown_drain.ensure_unit
         loop.after_round = (
             artifacts.after_round,
             port_knocker.after_round,

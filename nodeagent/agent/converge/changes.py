@@ -307,6 +307,7 @@ class StartTransientUnit:
     purpose: str  # completes "it is to …"
     command: tuple[str, ...]
     properties: tuple[str, ...] = ()  # of the unit, as NAME=VALUE
+    options: tuple[str, ...] = ()  # of systemd-run
 
     def __str__(self) -> str:
         return self.purpose
@@ -315,7 +316,7 @@ class StartTransientUnit:
         properties = [f"PartOf={paths.AGENT_UNIT}", f"After={paths.AGENT_UNIT}", *self.properties]
         options = [f"--unit={self.unit}", f"--description=nodeagent: {self.purpose}"]
         command = subprocesses.systemd_run_command(
-            *self.command, options=options, properties=properties
+            *self.command, options=[*options, *self.options], properties=properties
         )
         host.systemd.execute(*command)
 

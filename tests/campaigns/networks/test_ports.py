@@ -143,8 +143,6 @@ def test_all_containers_are_back_after_a_reboot_with_the_agent(pair: list[Machin
     """One is on an overlay network, to which it could not attach if the node came up drained."""
     server = pair[0]
     cluster.wait_ready(pair)
-    is_active = f"systemctl is-active {paths.SHUTDOWN_DRAIN_UNIT}"
-    wait_until(lambda: server.sh(is_active), 60, "the agent to start its unit for a shutdown")
     server.reboot(180)
     wait_containers(server)
     assert "keep the tasks on server-p1" in server.journal(paths.AGENT_UNIT)

@@ -136,6 +136,22 @@ def test_a_node_becomes_ready_and_says_so(rig: Build) -> None:
     assert agent.status()["state"] == "ready"
 
 
+def test_a_node_is_not_reported_as_ready_until_the_last_preparation_has_succeeded(
+    rig: Build,
+) -> None:
+    agent = rig(fixed(done("fine")))
+    states = []
+
+    def start_unit() -> None:
+        states.append(agent.status()["state"])
+        if len(states) == 1:
+            raise HostError("start", "a unit", "it is refused")
+
+    agent.loop.before_ready = start_unit
+    assert agent.run(2).is_ready
+    assert states == ["starting", "waiting"]
+
+
 def test_what_a_boot_takes_is_recorded_and_published_to_the_cluster(rig: Build) -> None:
     agent = rig(*STEPS)
     machine = agent.machine

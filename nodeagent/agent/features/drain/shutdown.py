@@ -70,6 +70,7 @@ SHUTDOWN_UNIT = StartTransientUnit(
         f'ExecStop=-/bin/sh -c "{_EXEC_STOP_SCRIPT}"',
         f"TimeoutStopSec={_STOP_TIMEOUT_S}",
     ),
+    options=("--no-block",),
 )
 
 
@@ -86,27 +87,35 @@ class ShutdownDrain:
     _has_created_unit: bool = False  # in this process; the unit outlives a restart of the agent
     _is_polling_wanted: threading.Event = field(default_factory=threading.Event)
 
-    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
-        """Take the current spec after a round, and make sure that the shutdown unit is active."""
+    def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        """Take the current spec after a round. A node that is not ready needs the unit too."""
         self._spec = spec
         if spec.is_disposable:
             self._is_polling_wanted.set()
         else:
             self._is_polling_wanted.clear()
-        try:
-            if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
-                return
-            self._ensure_unit()
-        except HostError as error:  # the next round retries
-            log.debug("%s", error)
+        if not cycle.is_ready:  # else the loop has called it before reporting that
+            self.ensure_unit()
 
-    def _ensure_unit(self) -> None:
-        """Create the unit if it is missing, or may contain the script of another release."""
-        if self.host.systemd.unit(SHUTDOWN_UNIT.unit).is_active:
-            if self._has_created_unit:
-                return
+    def ensure_unit(self) -> None:
+        """Create the unit if it is missing, or may contain the script of another release.
+
+        Raises HostError.
+        """
+        if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
+            return
+        unit = self.host.systemd.unit(SHUTDOWN_UNIT.unit)
+        if unit.active == "deactivating":  # it is draining the node now
+            return
+        if unit.is_active and self._has_created_unit:
+            return
+        if unit.exists:
             self.host.systemd.stop(SHUTDOWN_UNIT.unit)
         SHUTDOWN_UNIT.apply(self.host)
+        # Its `After=` is meant for the shutdown. Its start must not wait for a running update.
+        self.host.systemd.execute(
+            "systemctl", "start", "--job-mode=ignore-dependencies", SHUTDOWN_UNIT.unit
+        )
         self._has_created_unit = True
 
     def run(self, stop: threading.Event) -> None:
