@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,13 +16,16 @@ from nodeagent.agent.features.drain.request import DrainClient, ReportProgress, 
 from nodeagent.agent.loop import local_loop
 from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.agent.steps import node_spec
+from nodeagent.agent.steps.disruption import read_lock
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
+from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption import data_objection
+from nodeagent.shared.maintenance_lock import RESTART, describe_user
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Adoption
@@ -30,8 +33,11 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec, load
 
 CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
-READY_TIMEOUT_S = 900.0  # for a node to get the maintenance lock, restart its Engine and be ready
+READY_TIMEOUT_S = 900.0  # for the maintenance lock, and for the Engine to restart and be ready
 POLL_S = 0.5
+LOCK_POLL_S = 2.0
+LOCK_TTL_S = 30  # the lock of a killed command lasts for this long, or up to twice as long
+RENEW_INTERVAL_S = 8.0
 
 SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
 
@@ -159,7 +165,7 @@ def can_be_drained(drainer: DrainClient) -> bool:
 def switch_options(
     drainer: DrainClient, converge: Callable[[], Cycle], say: ReportProgress, *, is_as_found: bool
 ) -> None:
-    """Drain this node, and switch it to its spec's options, or back to its original options.
+    """Take the maintenance lock, drain this node, and switch it to its spec's options or back.
 
     `converge` runs the steps until they are done. Raises RefusedError if the node cannot be drained
     or is blocked. Repeating the call resumes the switch.
@@ -168,17 +174,59 @@ def switch_options(
     adoption = Adoption.read(files)
     if adoption is None:
         raise RefusedError("this node was not adopted, so it already uses the options in its spec")
-    if adoption.is_as_found != is_as_found:
-        _drain(drainer, say)
-        files.write(paths.ADOPTED, replace(adoption, is_as_found=is_as_found).dump(), 0o600)
-    elif is_as_found and not _has_options_drain_request(drainer):
+    is_switched = adoption.is_as_found == is_as_found
+    if is_switched and is_as_found and not _has_options_drain_request(drainer):
         return  # even if its cluster was never formed
-    cycle = converge()
-    if not cycle.is_ready:
-        raise RefusedError(cycle.message)
-    if _has_options_drain_request(drainer):
-        drainer.cancel_request()
-        drainer.wait_until_undrained()
+    # After an interruption, the agent takes the lock for the restart that is still due.
+    with contextlib.nullcontext() if is_switched else _maintenance_lock(drainer, say):
+        if not is_switched:
+            _drain(drainer, say)
+            files.write(paths.ADOPTED, replace(adoption, is_as_found=is_as_found).dump(), 0o600)
+        cycle = converge()
+        if not cycle.is_ready:
+            raise RefusedError(cycle.message)
+        if _has_options_drain_request(drainer):
+            drainer.cancel_request()
+            drainer.wait_until_undrained()
+
+
+@contextlib.contextmanager
+def _maintenance_lock(drainer: DrainClient, say: ReportProgress) -> Iterator[None]:
+    """Hold the maintenance lock for this node in a `with` block; raises RefusedError.
+
+    The step `restart` works under it, and leaves it to this command to release it.
+    """
+    consul = drainer.host.consul
+    session = consul.create_session(KvKeys(drainer.spec.key_prefix).restart_lock, LOCK_TTL_S)
+
+    def renew() -> None:
+        with contextlib.suppress(HostError):
+            consul.renew_session(session)
+
+    try:
+        with threads.repeating(renew, RENEW_INTERVAL_S):
+            _take_lock(drainer, session, say)
+            yield
+    finally:
+        with contextlib.suppress(HostError):  # it expires in any case
+            consul.destroy_session(session)
+
+
+def _take_lock(drainer: DrainClient, session: str, say: ReportProgress) -> None:
+    host, shown = drainer.host, ""
+    value = f"{drainer.node} {RESTART} `adopt`, {describe_user(host.clock.now())}"
+    for _ in polling.attempts(host.clock, interval_s=LOCK_POLL_S, timeout_s=READY_TIMEOUT_S):
+        lock = read_lock(drainer.spec, host)
+        take = Op("lock", lock.keys.restart_lock, value, session=session)
+        if not lock.holders and host.consul.transact(*lock.unchanged, take):
+            return
+        if lock.holders and str(lock.holders[0]) != shown:
+            shown = str(lock.holders[0])
+            say(f"waiting for the maintenance lock: {shown}")
+    raise RefusedError(
+        f"nothing was changed, because {shown or 'the maintenance lock is contended'}: run this "
+        "again when that has ended"
+    )
 
 
 def _has_options_drain_request(drainer: DrainClient) -> bool:

@@ -57,7 +57,7 @@ from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.address import node_address
-from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.spec import NodeSpec, Spec
 
 # Longer than a drain, plus the time for which an Engine may hang with new options, plus its restart
 # with the old ones. A machine that dies loses its sessions at once, when its health check fails.
@@ -138,7 +138,7 @@ def _postpone_if_harmful(spec: NodeSpec, host: Host, plan: Plan) -> Plan:
     return plan
 
 
-def read_lock(spec: NodeSpec, host: Host) -> MaintenanceLock:
+def read_lock(spec: Spec, host: Host) -> MaintenanceLock:
     keys = KvKeys(spec.key_prefix)
     return MaintenanceLock.among(keys, host.consul.get(keys.restart_lock, keys.update_slot))
 

@@ -14,6 +14,9 @@ from nodeagent.agent.operations import reset
 from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
+from nodeagent.machine.model import Op
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.address import interface_with_address
 from tests.unit.branches import Apply, killed_at_each_change
@@ -146,6 +149,33 @@ def test_an_adopted_nodes_options_come_and_go_while_it_is_drained(name: str) -> 
     assert machine.engine.runs_with is None
     assert not machine.systemd.unit(paths.METADATA_BLOCK_UNIT).is_active
     assert world.machines["server11"].engine.swarm_nodes() == nodes
+
+
+def test_a_node_is_drained_for_its_options_only_while_it_holds_the_lock() -> None:
+    world = by_hand()
+    converge(world)
+    worker, consul = world.machines["worker21"], world.machines["server11"].host.consul
+    keys = keys_of("demo")
+    session = consul.create_session("reboot", 1800)
+    consul.transact(Op("lock", keys.restart_lock, "server13 reboot ann", session=session))
+    holders_while_drained = set()
+
+    def let_others_work() -> None:
+        if keys.drain_request("worker21") in world.kv:
+            holders_while_drained.update(MaintenanceLock.among(keys, world.kv).holders)
+        consul.destroy_session(session)
+        for each in world.machines.values():
+            cycle(each)
+
+    def run_steps() -> Cycle:
+        converge(world)
+        return cycle(worker)
+
+    worker.clock.on_wait = let_others_work
+    drainer = DrainClient(worker.spec, worker.host, "worker21")
+    operations_adopt.switch_options(drainer, run_steps, print, is_as_found=False)
+    assert [holder.node for holder in holders_while_drained] == ["worker21"]
+    assert MaintenanceLock.among(keys, world.kv).holders == []
 
 
 def test_a_narrow_network_is_among_the_options_of_the_one_restart() -> None:
