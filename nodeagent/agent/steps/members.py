@@ -61,7 +61,7 @@ from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import swarm_records
 from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.recovery_records import laptop_command
+from nodeagent.shared.records.recovery_records import LostServers, laptop_command
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -167,12 +167,13 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         if changes:
             return change(*changes)
         acting = state.acting or "nobody yet"
-        return done(f"{acting} manages the members", notice=_lost_tokens_notice(spec, state))
+        return _with_notice(spec, state, done(f"{acting} manages the members"))
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
     changes += mtu.record_smallest(spec, state.registered, state.entries)
     changes += _update_absence_records(spec, state)
+    changes += _forget_lost_servers(spec, state)
     changes += _deregister_replaced(state)
     changes += map(RemoveFromConsul, state.failed_foreign_members)
     changes += _remove_old_entries(state)
@@ -184,12 +185,19 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
             changes += _remove_node(spec, state, node)
     if changes:
         return change(*changes)
-    summary = _summary(spec, state)
-    return done(
-        summary,
-        is_pending=_is_change_expected(spec, state),
-        notice=_lost_tokens_notice(spec, state),
-    )
+    plan = done(_summary(spec, state), is_pending=_is_change_expected(spec, state))
+    return _with_notice(spec, state, plan)
+
+
+def _with_notice(spec: NodeSpec, state: MembersState, plan: Plan) -> Plan:
+    """Add the notice about lost tokens, or else that about servers which `recover` has removed."""
+    if notice := _lost_tokens_notice(spec, state):
+        return replace(plan, notice=notice)
+    lost = json_records.parse(LostServers, state.entry(KvKeys(spec.key_prefix).lost_servers).value)
+    if lost is None or not lost.missing(state.voters):
+        return plan
+    notice = f"{lost.describe(state.voters)} (nodeagent diagnose explains this)"
+    return replace(plan, notice=notice, code="servers-missing")
 
 
 def _summary(spec: NodeSpec, state: MembersState) -> str:
@@ -263,6 +271,13 @@ def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Ch
             worker_entry=keys.worker_entry,
             manager_token=keys.manager_token,
         )
+
+
+def _forget_lost_servers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    key = KvKeys(spec.key_prefix).lost_servers
+    lost = json_records.parse(LostServers, state.entry(key).value)
+    if lost is not None and len(state.alive.intersection(state.voters)) >= lost.servers:
+        yield DeleteKeys((key,), "record that the servers lost before `recover` are replaced")
 
 
 def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> Iterator[Change]:

@@ -532,8 +532,9 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
         yield refusal
         return
     # Workers whose tokens Consul has lost: see agent/steps/members.py.
-    orphaned_workers = find_step(facts, "members").get("notice")
-    if orphaned_workers:
+    members = find_step(facts, "members")
+    orphaned_workers = members.get("notice")
+    if orphaned_workers and members.get("code") != "servers-missing":
         cause = orphaned_workers.partition("; ")[0]
         yield warning(
             cause=cause,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.diagnose.collect import CLOCK, SPEC, STATUS
 from nodeagent.diagnose.consul.facts import (
     BROKEN_BY_OTHER_MEMBER,
@@ -44,6 +45,9 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import LAPTOP, safe
+from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.records.recovery_records import LostServers
 
 DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
 
@@ -533,7 +537,11 @@ def _check_autopilot(facts: Facts) -> Iterator[Finding]:
         if not server["is_healthy"] and not _is_not_yet_contacted(server):
             state = f"{server['serf']}, last contact {server['last_contact']}"
             unhealthy.append(f"{server['name']} ({state})")
-    voters = len([server for server in servers if server["is_voter"]])
+    voter_names = [server["name"] for server in servers if server["is_voter"]]
+    lost = json_records.parse(LostServers, leader_facts.get("lost_servers"))
+    if lost is not None and lost.missing(voter_names):
+        yield _lost_servers_finding(facts, lost, voter_names)
+    voters = len(voter_names)
     if unhealthy:
         cause = f"unhealthy servers: {_join_sorted(unhealthy)}; {tolerance} more may fail"
     elif voters >= 3 and tolerance < 1:
@@ -543,6 +551,21 @@ def _check_autopilot(facts: Facts) -> Iterator[Finding]:
     else:
         return
     yield warning(cause=cause, evidence=("GET /v1/operator/autopilot/health",))
+
+
+def _lost_servers_finding(facts: Facts, lost: LostServers, voters: list[str]) -> Finding:
+    cluster = facts[SPEC].get("cluster", "CLUSTER")
+    forget = shlex.join(
+        ["nodeagent", "consul", cluster, "kv", "delete", keys_of(cluster).lost_servers]
+    )
+    return warning(
+        cause=lost.describe(voters),
+        evidence=(f"to continue with fewer servers, run on your computer: {forget}",),
+        fix=tuple(
+            safe(lost.add_command(cluster, name), place=LAPTOP, comment="for a new machine")
+            for name in lost.missing(voters)
+        ),
+    )
 
 
 def _is_not_yet_contacted(server: ServerHealth) -> bool:

@@ -37,6 +37,7 @@ from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
+    Entry,
     JsonObject,
     is_node_service_id,
     service_id,
@@ -45,6 +46,7 @@ from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Facts, Finding
 from nodeagent.shared.fixes import LAPTOP, Fix, restarts, with_comment
 from nodeagent.shared.reason_codes import ReasonCode
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.recovery_records import laptop_command
 
 HTTP = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
@@ -117,6 +119,7 @@ class ConsulQuorumFacts(TypedDict, total=False):
     """The answers that Consul gives only if there is a leader; empty without a leader."""
 
     token: str  # why it refuses this node's token; "" if it does not
+    lost_servers: str  # the text of `LostServers`, on a server after `recover`
     autopilot: Autopilot  # on a server
     services: dict[str, dict[str, str]]  # the agent's own, by id: `status` and `output` of checks
     containers: list[str]  # ids of the containers' services
@@ -261,6 +264,10 @@ def _read_with_leader(context: Context) -> ConsulQuorumFacts:
         if isinstance(health, dict):
             servers = [_parse_server_health(server) for server in health.get("Servers") or ()]
             facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
+        key = KvKeys(context.spec.key_prefix).lost_servers
+        record, _ = query_consul(context, f"kv/{key}?stale")
+        if isinstance(record, list) and record:
+            facts["lost_servers"] = Entry.from_api(record[0]).value
     services, reason = query_consul(context, "agent/services")
     checks, _ = query_consul(context, "agent/checks")
     if not reason:

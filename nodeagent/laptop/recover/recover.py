@@ -32,7 +32,7 @@ from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState, read_states, refuse_paused
 from nodeagent.laptop.status import ask_cluster_state
 from nodeagent.machine import polling
-from nodeagent.machine.model import Op, short_hostname
+from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.terminal import can_ask, confirm
@@ -41,6 +41,7 @@ from nodeagent.shared.records.recovery_records import (
     ANSWER_TIMEOUT_S,
     MIN_SELF_CORRECTING_SERVERS,
     Action,
+    LostServers,
     RecoveryTask,
     Survey,
 )
@@ -163,18 +164,12 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
     """Print what remains to do. The cluster is recovered only if all nodes and services are."""
     cluster = recovery.cluster
     cluster.say(f"These nodes are ready: {', '.join(each.name for each in situation.surveys)}.")
-    if situation.lost:
+    lost = _lost_servers(cluster, situation)
+    if lost.logins:
         count = len(situation.servers)
-        cluster.say(
-            f"{count} of {count + len(situation.lost)} servers are left. To add the others:"
-        )
-    for name in situation.lost:
-        machine = cluster.find_machine(name)
-        words = [name, machine.ssh if machine else "LOGIN"]
-        words += [machine.address] if machine and machine.has_separate_address else []
-        cluster.say(
-            f"  {cluster.directory.command('add', *words, '--role', 'server', '--replace')}"
-        )
+        cluster.say(f"{count} of {lost.servers} servers are left. To add the others:")
+    for name in lost.logins:
+        cluster.say(f"  {lost.add_command(str(cluster.directory.path), name)}")
     left = recovery.describe_left_nodes(situation, timeout_s=UNLISTED_TIMEOUT_S)
     left += recovery.describe_lost_volumes(situation)
     for line in left:
@@ -185,6 +180,16 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
         RemoteServices(cluster, situation.servers).wait(None, "the quorum is back")
     cluster.say(Done("The cluster is recovered."))
     return Exit.OK
+
+
+def _lost_servers(cluster: RemoteCluster, situation: Situation) -> LostServers:
+    logins: dict[str, tuple[str, ...]] = {}
+    for name in situation.lost:
+        machine = cluster.find_machine(name)
+        logins[name] = (machine.ssh if machine else "LOGIN",)
+        if machine and machine.has_separate_address:
+            logins[name] += (machine.address,)
+    return LostServers(len(situation.servers) + len(logins), logins)
 
 
 # -- Work on the nodes
@@ -303,9 +308,23 @@ class Recovery:
         if not situation.has_leaders:
             key = keys_of(self.cluster.directory.cluster_name()).restart_lock
             RemoteConsul(self.cluster, list(situation.servers)).transact(Op("delete", key))
+        if situation.lost:
+            self._record_lost_servers(situation)
         self.cluster.installer.wait_ready(list(self.states))
         self._wait_for_gossip()
         self._write_directory(situation, rollout)
+
+    def _record_lost_servers(self, situation: Situation) -> None:
+        """Record them for `status` and `diagnose`, together with those of an earlier recovery."""
+        key = keys_of(self.cluster.directory.cluster_name()).lost_servers
+        consul = RemoteConsul(
+            self.cluster, list(situation.servers), purpose="record the lost servers in"
+        )
+        lost = _lost_servers(self.cluster, situation)
+        if earlier := json_records.parse(LostServers, consul.get(key).get(key, ABSENT).value):
+            logins = {**earlier.logins, **lost.logins}
+            lost = LostServers(max(earlier.servers, lost.servers), logins)
+        consul.transact(Op("set", key, json_records.dump(lost)))
 
     def plan_specs(self, situation: Situation) -> Rollout:
         """Return the checked plans that give all nodes the current servers and addresses."""

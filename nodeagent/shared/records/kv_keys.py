@@ -22,6 +22,11 @@ class KvKeys:
 
     prefix: str
 
+    @property
+    def cluster(self) -> str:
+        """The cluster's name, which by default is also the name of its directory."""
+        return self.prefix.split("/")[-2]
+
     def readable(self, node: str, *, is_server: bool) -> tuple[str, ...]:
         """Return the prefixes of all keys that a node may read.
 
@@ -197,6 +202,11 @@ class KvKeys:
     def unfinished_reboot(self) -> str:
         """The nodes that `reboot` has yet to bring back."""
         return f"{self.prefix}maintenance/reboot"
+
+    @property
+    def lost_servers(self) -> str:
+        """The servers that `recover` has removed, until others have replaced them."""
+        return f"{self.prefix}maintenance/lost-servers"
 
     def repository(self, name: str) -> str:
         """Which volumes a machine's restic repository contains."""

@@ -6,7 +6,7 @@ Your computer decides (`laptop/recover/`), and the node acts (`agent/operations/
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import field
 from typing import Literal, TypeVar
 
@@ -58,6 +58,27 @@ def with_newest_log(log_ends: Mapping[Server, LogEnd | None]) -> Server | None:
 def laptop_command(cluster: str) -> str:
     """Return the command that nodes suggest. By default, the directory has the cluster's name."""
     return shlex.join(["nodeagent", "recover", cluster])
+
+
+@frozen_dataclass
+class LostServers:
+    """`KvKeys.lost_servers`. Nothing else shows them, as `recover` lowers `servers` in specs."""
+
+    servers: int  # how many the cluster had
+    logins: Mapping[str, tuple[str, ...]]  # by name: the login, and any separate address
+
+    def missing(self, voters: Collection[str]) -> list[str]:
+        """Return the names of as many lost servers as are still to be replaced."""
+        count = max(self.servers - len(voters), 0)
+        return sorted(self.logins.keys() - set(voters))[:count]
+
+    def describe(self, voters: Collection[str]) -> str:
+        names = ", ".join(self.missing(voters))
+        return f"`recover` has left {len(voters)} of {self.servers} servers, missing: {names}"
+
+    def add_command(self, directory: str, name: str) -> str:
+        options = ("--role", "server", "--replace")
+        return shlex.join(["nodeagent", "add", directory, name, *self.logins[name], *options])
 
 
 @frozen_dataclass

@@ -80,6 +80,8 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"xargs -r docker stop$", "another's container, which is said: see the risk"),
     (r"docker service update --detach --network-add ", "replaces tasks that do not work"),
     (r"docker node update --availability active ", "a drained node takes tasks again"),
+    (r"nodeagent reboot \S+ \S+$", "checks the quorums and the data first, and asks"),
+    (r"nodeagent add .* --replace$", "refused for a machine that is a node of any cluster"),
     (r"docker swarm (leave|unlock)$", "refused where it would lose a manager"),
     (r"truncate --no-create --size 0 \S+\.log$", "a log that fills its disk: see the risk"),
     (r"nodeagent (apply|install|resume)", "does what the agent would do by itself"),

@@ -25,7 +25,7 @@ NODE, OTHER = "worker21", "worker22"
 def every_key() -> Iterator[str]:
     """Each key of the cluster's record, for the node if it is one for nodes."""
     keys = kv_keys.KvKeys(SPEC.key_prefix)
-    no_keys = ("prefix", "readable", "releases", "node_prefix", "node_of")
+    no_keys = ("prefix", "cluster", "readable", "releases", "node_prefix", "node_of")
     for name, member in inspect.getmembers(kv_keys.KvKeys):
         if name.startswith("_") or name in no_keys:
             continue

@@ -818,6 +818,12 @@ CLUSTER = (
         {"consul.led": alter(autopilot__servers=lambda old: old * 4, autopilot__tolerance=0)},
     ),
     Case(
+        "recovered",
+        "consul.autopilot",
+        "`recover` has left 1 of 3 servers, missing: b, c",
+        {"consul.led": alter(lost_servers='{"servers": 3, "logins": {"b": ["b"], "c": ["c"]}}')},
+    ),
+    Case(
         "too-few",
         "consul.autopilot",
         "raft has 1 servers, the spec says 3",

@@ -27,12 +27,12 @@ from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh import installer
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.machine.model import Raft, RaftPeer
+from nodeagent.machine.model import Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.records.recovery_records import RecoveryTask
 from tests.unit.fakes import PKI, FakeClock, Machine, World, made_once, make_spec
-from tests.unit.laptop.cluster_model import Node, Service
+from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop, Shell
 from tests.unit.laptop.sequences import use_simulated_adapters
 from tests.unit.simulation.engine import EXPIRED, SWARM_LOG
@@ -437,3 +437,20 @@ def test_the_life_of_certificates_is_set_once(days: int) -> None:
     site.swarm.certificate_life_s = days * 86400
     assert make_rounds(site.world) == {}
     assert site.swarm.certificate_life_s == days * 86400
+
+
+def test_lost_servers_are_reported_until_others_have_replaced_them() -> None:
+    site = two_of_three()
+    site.follow_plan()
+    key, server = KEYS.lost_servers, site["server2"]
+    server.host.consul.transact(Op("set", key, site.laptop.model.consul.kv[key].value))
+
+    def status() -> str:
+        assert not all(make_rounds(site.world) for _ in range(12))
+        return run_cycle(server.spec, server.host, STEPS, lambda _: None).message
+
+    assert "`recover` has left 1 of 3 servers, missing: server1, server3" in status()
+    site.world.machine(server.spec, "10.0.0.7")
+    assert "has left 2 of 3 servers" in status()
+    site.world.machine(server.spec, "10.0.0.8")
+    assert ("has left" in status(), key in site.world.kv) == (False, False)
