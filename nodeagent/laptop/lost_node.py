@@ -31,6 +31,7 @@ class LostNode:
     has_quorum: bool  # without one, their answer may be stale
     is_quorum_lost: bool  # so many servers are missing that no election can help
     is_up: bool  # it is alive in Consul's gossip, or ready in the Swarm
+    is_swarm_listed: bool  # not without a leader, or in a classic Swarm
     entries: Sequence[SwarmNode]  # in the Swarm
     services: Sequence[SwarmService]  # whose data is there, by its record or else by their tasks
 
@@ -67,23 +68,28 @@ def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
         has_quorum=bool(report.peers),
         is_quorum_lost=bool(alive and not report.peers) and lacks_majority(cluster.servers, alive),
         is_up=is_ready or name in report.alive_members,
+        is_swarm_listed=bool(listing.nodes),
         entries=entries,
         services=[service for service in listing.services if service.id in service_ids],
     )
 
 
+def wait_until_down(cluster: RemoteCluster, name: str) -> LostNode:
+    """Give the cluster time to notice that a node is down; return its last answer."""
+    for waited_s in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=DOWN_TIMEOUT_S):
+        node = ask_about_lost_node(cluster, name)
+        if node.is_down or node.is_quorum_lost:
+            break
+        if waited_s < POLL_S:
+            cluster.say(f"{name}: wait for the cluster to confirm that it is down")
+    return node
+
+
 def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
     """Wait until the cluster reports this node as down; raises RefusedError or HostError."""
-    is_announced = False
-    for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=DOWN_TIMEOUT_S):
-        node = ask_about_lost_node(cluster, name)
-        if node.is_down:
-            return node
-        if node.is_quorum_lost:
-            break
-        if not is_announced:
-            cluster.say(f"{name}: wait for the cluster to confirm that it is down")
-            is_announced = True
+    node = wait_until_down(cluster, name)
+    if node.is_down:
+        return node
     if not node.has_quorum:
         raise RefusedError(
             f"the servers have no quorum, so they cannot confirm that {name} is down: start those "

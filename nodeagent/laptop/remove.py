@@ -1,13 +1,14 @@
 """Removes a machine from its cluster, and uninstalls nodeagent from it (`nodeagent remove`).
 
 The machine runs `nodeagent leave` and `nodeagent reset` itself. Both can be resumed after an
-interruption, and machines.txt is changed last, so `remove` can be resumed too.
+interruption, and machines.txt is changed last, so `remove` can be resumed too. A destroyed
+machine cannot leave, so the servers are asked to remove it.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -17,6 +18,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, lost_node, volumes
 from nodeagent.laptop.directory import records
+from nodeagent.laptop.lost_node import LostNode
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import Maintenance, Outage
 from nodeagent.laptop.push.lock import PushLock, hold_lock
@@ -32,6 +34,7 @@ from nodeagent.laptop.teardown import leave_and_reset, save_keys
 from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.volumes import pins
 
 # After a restore, a node's checks keep passing for half a minute.
 REMOVAL_TIMEOUT_S = 180.0
@@ -50,13 +53,21 @@ class RemoveRequest:
 
 def run(pusher: Pusher, request: RemoveRequest) -> None:
     """Call `remove_machine`, and print the result."""
-    remove_machine(pusher, request)
-    pusher.cluster.say(PLAN_ENDING if request.is_plan else Done(f"{request.name} is removed."))
+    cluster, name = pusher.cluster, request.name
+    is_removed = remove_machine(pusher, request)
+    if request.is_plan:
+        cluster.say(PLAN_ENDING)
+    elif is_removed:
+        cluster.say(Done(f"{name} is removed."))
+    else:
+        again = cluster.directory.command("remove", name, "--destroyed")
+        cluster.say(f"{name} is off the list, but is still a member. To remove it later: {again}")
 
 
-def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:
+def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> bool:
     """Remove a machine from its cluster and from machines.txt, and uninstall nodeagent from it.
 
+    Returns False if it stays a member, because the servers do not confirm that it is destroyed.
     `held` is the cluster's lock, if the caller holds it. Raises RefusedError if the cluster or a
     service would be harmed, and HostError.
     """
@@ -65,7 +76,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
     is_unlisted = request.is_destroyed and cluster.find_machine(request.name) is None
     if is_unlisted and lost_node.ask_about_lost_node(cluster, request.name).entries:
         _remove_unlisted(pusher, request)
-        return
+        return True
     machine = cluster.machine(request.name)
     destroyed = [machine] if request.is_destroyed else []
     own_lock = hold_lock(cluster, destroyed, is_plan=request.is_plan)
@@ -76,56 +87,98 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         has_answered = machine in states
         if request.is_destroyed:
             states.pop(machine, None)
-        cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
-        removal = _Removal(pusher, lock, request, machine, states, has_answered)
+        lost = _confirm_loss(cluster, machine, states) if request.is_destroyed else None
+        cluster.say(_describe(machine, lost, is_destroyed=request.is_destroyed))
+        removal = _Removal(pusher, lock, request, machine, states, has_answered, lost)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
             pusher.running_servers(states)
         removal.wait_and_check()
-        for line in volumes.describe_backups_of(cluster, machine.name):
-            cluster.say(line)
+        _show_data(cluster, request, lost)
         rollout = removal.plan_fewer_servers()
-        if request.is_plan:
-            return
-        request.confirm(f"Remove {machine.name} from cluster {cluster.directory.cluster_name()}?")
-        removal.wait_and_check()  # the answer may have taken hours
-        removal.carry_out(rollout)
+        if not request.is_plan:
+            cluster_name = cluster.directory.cluster_name()
+            request.confirm(f"Remove {machine.name} from cluster {cluster_name}?")
+            removal.wait_and_check()  # the answer may have taken hours
+            removal.carry_out(rollout)
+    return removal.ends_membership
 
 
 def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
-    """Ask the servers to remove a destroyed node that only the Swarm lists, as after a restore.
-
-    This writes the record that `nodeagent leave` would have written on the node. The servers act on
-    it only while the node is down, and only if the quorum is not at risk.
-    """
+    """Remove a destroyed node that only the Swarm lists, as after a restore."""
     cluster = pusher.cluster
     with hold_lock(cluster, is_plan=request.is_plan) as lock:
         lost = lost_node.confirm_down(cluster, request.name)
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
-        for line in (
-            *lost.describe_data(),
-            *volumes.describe_backups_of(cluster, lost.name),
-        ):
-            cluster.say(line)
+        _show_data(cluster, request, lost)
         if request.is_plan or not lost.entries:
             return
         request.confirm(f"Remove {lost.name} from cluster {cluster.directory.cluster_name()}?")
-        server, _ = find_server(cluster)
-        key = keys_of(cluster.directory.cluster_name()).leaving(lost.name)
-        lock.confirm()
-        run_command(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
-    _wait_until_removed(cluster, lost.name)
+        _request_removal(cluster, lock, lost)
+        _wait_until_removed(cluster, lost.name, is_classic=False)
+    _show_restore_commands(cluster, lost.name)
 
 
-def _wait_until_removed(cluster: RemoteCluster, name: str) -> None:
+def _confirm_loss(
+    cluster: RemoteCluster, machine: Target, states: Mapping[Target, NodeState]
+) -> LostNode | None:
+    """Return what the servers know about a destroyed machine; None unless they see it as down."""
+    try:
+        lost = lost_node.wait_until_down(cluster, machine.name)
+    except HostError:
+        return None
+    return lost if lost.is_down and (lost.is_swarm_listed or _is_classic(states)) else None
+
+
+def _is_classic(states: Mapping[Target, NodeState]) -> bool:
+    return any(states[server].is_classic for server in node_state.servers_in(states))
+
+
+def _request_removal(cluster: RemoteCluster, lock: PushLock, lost: LostNode) -> None:
+    """Write the record that `nodeagent leave` would have written on a destroyed node.
+
+    The servers act on it only while the node is down, and only if the quorum is not at risk.
+    """
+    if lost.is_swarm_listed and not lost.entries:
+        return
+    server, _ = find_server(cluster)
+    key = keys_of(cluster.directory.cluster_name()).leaving(lost.name)
+    swarm_id = lost.entries[0].id if lost.entries else "-"
+    lock.confirm()
+    run_command(cluster, server, "consul", "kv", "put", key, f"left {swarm_id}")
+
+
+def _wait_until_removed(cluster: RemoteCluster, name: str, *, is_classic: bool) -> None:
     """Wait until the Swarm no longer lists the node; the servers revoke its tokens at that time."""
     for _ in polling.attempts(
         cluster.clock, interval_s=lost_node.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
     ):
         lost = lost_node.ask_about_lost_node(cluster, name)
-        if lost.has_quorum and not lost.entries:
+        if lost.has_quorum and (lost.is_swarm_listed or is_classic) and not lost.entries:
             return
     hint = f"see {cluster.directory.command('diagnose')}"
     raise HostError("remove", name, "the servers have not removed it yet", hint)
+
+
+def _show_data(cluster: RemoteCluster, request: RemoveRequest, lost: LostNode | None) -> None:
+    lines = list(lost.describe_data()) if lost else []
+    if request.is_plan:
+        lines += volumes.describe_backups_of(cluster, request.name)
+    for line in lines:
+        cluster.say(line)
+
+
+def _show_restore_commands(cluster: RemoteCluster, name: str) -> None:
+    """Print the commands that restore the volumes of a removed node onto the remaining nodes."""
+    servers = [each for each in cluster.servers if short_hostname(each.name) != name]
+    try:
+        listing = disruption.ask_servers(cluster, servers).listing
+    except HostError:
+        cluster.say(f"If {name} had volumes, see: {cluster.directory.command('diagnose')}")
+        return
+    locations = volumes.read_locations(cluster, servers, listing)
+    onto = next(iter(pins.suitable_nodes([], listing.nodes)), "NODE")
+    for line in volumes.describe_lost_volumes(cluster, locations, [name], onto):
+        cluster.say(line)
 
 
 def _check_answers(
@@ -158,11 +211,13 @@ def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
     )
 
 
-def _describe(machine: Target, *, is_destroyed: bool) -> str:
+def _describe(machine: Target, lost: LostNode | None, *, is_destroyed: bool) -> str:
+    if lost is not None:
+        return f"{machine.name}: is down; it is removed from the cluster and taken off the list"
     if is_destroyed:
         return (
-            f"{machine.name}: is taken off the list; the servers remove it from the Swarm once it "
-            "has been gone for `reaper.after`"
+            f"{machine.name}: is only taken off the list, because the servers do not confirm that "
+            "it is down; they remove it once it has been gone for `reaper.after`"
         )
     return (
         f"{machine.name}: its tasks move to other nodes, it leaves the cluster, and nodeagent is "
@@ -180,6 +235,7 @@ class _Removal:
     machine: Target
     states: Mapping[Target, NodeState]  # of the machines that answer, unless destroyed
     has_answered: bool  # the machine itself
+    lost: LostNode | None  # if it is destroyed, and the servers confirm that it is down
 
     @property
     def cluster(self) -> RemoteCluster:
@@ -191,6 +247,10 @@ class _Removal:
         return Maintenance(
             self.cluster, self.lock, "remove", self.states, PUSH_TIMEOUT_S, is_forced
         )
+
+    @property
+    def ends_membership(self) -> bool:
+        return self.lost is not None or not self.request.is_destroyed
 
     @property
     def _node(self) -> str:
@@ -267,25 +327,29 @@ class _Removal:
             self.pusher.renew_user_data(
                 [plan for plan in rollout.plans if plan.machine in remaining]
             )
-        if self.request.is_destroyed:
-            self._forget_host_key()
-        else:  # a new machine that takes its name before that is never admitted
-            cluster.say(Progress.of(self.machine.name, "wait for the servers to remove it"))
-            _wait_until_removed(cluster, self.machine.name)
-        if self.machine not in self.states or not self.states[self.machine].is_node:
-            self._maintenance.forget(short_hostname(self.machine.name))
-        cluster.directory.write_machines(remaining)
+        self._finish(remaining)
         if services_down:
             raise services_down
 
-    def _forget_host_key(self) -> None:
-        """Forget the host key, unless the machine has answered or the cluster still sees it."""
-        with contextlib.suppress(HostError):
-            if (
-                not self.has_answered
-                and lost_node.ask_about_lost_node(self.cluster, self.machine.name).is_down
-            ):
-                self.cluster.shell.forget_host_key(self.machine.ssh)
+    def _finish(self, remaining: Sequence[Target]) -> None:
+        if self.ends_membership:  # a new machine that takes its name before that is never admitted
+            self._remove_from_swarm()
+        if self.machine not in self.states or not self.states[self.machine].is_node:
+            self._maintenance.forget(self._node)
+        self.cluster.directory.write_machines(remaining)
+        if self.ends_membership:
+            _show_restore_commands(self.cluster, self._node)
+
+    def _remove_from_swarm(self) -> None:
+        """Return when the servers have removed a machine that has left or is destroyed."""
+        cluster = self.cluster
+        if self.lost is not None:
+            _request_removal(cluster, self.lock, self.lost)
+        cluster.say(Progress.of(self.machine.name, "wait for the servers to remove it"))
+        _wait_until_removed(cluster, self.machine.name, is_classic=_is_classic(self.states))
+        if self.lost is not None and not self.has_answered:
+            with contextlib.suppress(HostError):
+                cluster.shell.forget_host_key(self.machine.ssh)
 
     def _take_out(self) -> None:
         cluster, machine, state = self.cluster, self.machine, self.states[self.machine]

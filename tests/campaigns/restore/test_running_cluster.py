@@ -174,8 +174,8 @@ def test_a_lost_nodes_volume_is_restored_on_another_or_given_up(owner: Owner) ->
     site.back_up(owner)
     owner.destroy("worker1")
     said = owner.laptop.must("nodeagent remove demo worker1 --destroyed --yes")
-    [advice] = [each for each in volumes.commands_in(said) if "volume/notes" in each]
-    [label] = owner.refused(advice.replace("NODE", "server1"))
+    [advice] = [each for each in volumes.commands_in(said) if " notes --node " in each]
+    [label] = owner.refused(advice)
     server.sh(label)
     assert server.sh(f"docker exec {volumes.container(server, 'notes')} ls /data") == "kept"
 

@@ -8,11 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.core import json_records
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.bootstrap.next_steps import print_next_steps
 from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import installer
-from tests.unit.laptop.cluster_model import Node, Service
+from nodeagent.machine.model import Op
+from nodeagent.shared.records.volume_records import Location, LocationHistory
+from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import Killed, Laptop
 from tests.unit.laptop.sequences import run_command, use_simulated_adapters
 
@@ -201,8 +204,21 @@ def test_a_removed_machine_loses_its_host_key_and_can_still_be_replaced(laptop: 
 def test_the_host_key_of_a_node_that_the_cluster_still_sees_is_kept(laptop: Laptop) -> None:
     rebuild(laptop, "elm")
     laptop["elm"].is_up = True
-    typed("remove elm --destroyed")
+    assert "elm is off the list, but is still a member" in typed("remove elm --destroyed")
     assert laptop.shell.forgotten_keys == []
+
+
+@pytest.mark.parametrize("name", ["birch", "elm"], ids=["a-server", "a-worker"])
+def test_one_run_removes_a_destroyed_node_and_names_its_lost_volumes(
+    laptop: Laptop, name: str
+) -> None:
+    laptop.model.services.append(Service("db", name))
+    history = LocationHistory({"db": Location(name, name)}, ())
+    laptop.model.consul.transact(Op("set", KEYS.volume_locations, json_records.dump(history)))
+    laptop[name].is_up = False
+    said = typed(f"remove {name} --destroyed")
+    assert (laptop[name].is_member, name in laptop.read("machines.txt")) == (False, False)
+    assert "nodeagent restore demo db --empty" in " ".join(said.split())
 
 
 def test_a_node_is_reported_as_removed_once_its_name_is_free(laptop: Laptop) -> None:
