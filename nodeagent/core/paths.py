@@ -177,7 +177,7 @@ PUSH_LOCK = Path("/run/nodeagent-push.lock")  # on a server; not in RUN, which `
 PUSH_OLD_SPEC = PUSH / "old.yaml"  # the spec to roll back to
 PUSH_INSTALLED = PUSH / "installed"  # the digests of the specs that it has installed
 PUSH_OLD_RELEASE = PUSH / "old-release"  # the digest of the release to roll back to
-PUSH_DRAINED = PUSH / "drained"  # the push has drained this node, and has to end that
+PUSH_DRAINED = PUSH / "drained"  # names the command that has drained this node, and has to end that
 
 # Persistent state: the user's Engine
 

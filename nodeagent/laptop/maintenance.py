@@ -42,7 +42,7 @@ from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.disruption import Disruption
-from nodeagent.shared.maintenance_lock import UPDATE, Holder, MaintenanceLock
+from nodeagent.shared.maintenance_lock import UPDATE, Holder, MaintenanceLock, command_to_finish
 from nodeagent.shared.records.drain_records import MANUAL, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.volumes import locks
@@ -56,8 +56,9 @@ BRIEF_USE_S = 10.0
 RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
 IF_STUCK = "If that is stuck, end its command, and add --force to this one."
 
-# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the user
-# requested must not be ended by us, and only Consul's "No key exists" proves that there is none.
+# $1 is the key of the node's drain request, $2 is "--force" or "", and $3 is our command. A drain
+# that the user requested must not be ended by us, and only Consul's "No key exists" proves that
+# there is none.
 DRAIN_SCRIPT = f"""set -eu
 umask 077
 mkdir -p {paths.PUSH}
@@ -72,6 +73,7 @@ if [ ! -e {paths.PUSH_DRAINED} ]; then
         exit {Exit.WAITING:d}
     fi
 fi
+[ ! -e {paths.PUSH_DRAINED} ] || echo "$3" >{paths.PUSH_DRAINED}
 nodeagent drain $2
 """
 UNDRAIN_SCRIPT = f"""set -eu
@@ -254,14 +256,19 @@ class Maintenance:
         if is_leaving:
             self._wait_for_services(awaited, context)
 
-    def forget(self, node: str) -> None:
-        """Release a lock that an earlier command kept for a node that has since been removed."""
+    def forget(self, *nodes: str) -> None:
+        """Release a lock that an earlier command has kept for a node with nothing left to do.
+
+        That is any command's lock for a node that `remove` has removed, and otherwise only the lock
+        of an earlier run of this command.
+        """
         self.consul.patience_s = 0
         with contextlib.suppress(HostError):  # it expires in any case
             lock = MaintenanceLock.among(self.keys, self.consul.get(self.keys.restart_lock))
-            if any(holder.node == node for holder in lock.holders):
-                self.consul.destroy_session(lock.entry.session)
-                self.consul.transact(Op("delete", self.keys.awaited_services))
+            for holder in lock.holders:
+                if holder.node in nodes and self.command in ("remove", holder.purpose):
+                    self.consul.destroy_session(lock.entry.session)
+                    self.consul.transact(Op("delete", self.keys.awaited_services))
 
     def watch_status(self, machine: Target, *, may_reboot: bool) -> Iterator[NodeStatus]:
         """As `SshInstaller.watch_status`, for the node that is out of service."""
@@ -342,9 +349,11 @@ class Maintenance:
         is_back = state and state.status.state == "ready" and not state.is_drained_by_push
         if is_back or (state and not state.is_node):
             return
-        words = () if holder.purpose == "push" else (earlier.name,)
-        command = self.cluster.directory.command(holder.purpose, *words)
-        raise RefusedError(f"{holder}, which has not finished: add --force, or first run {command}")
+        directory = str(self.cluster.directory.path)
+        command = command_to_finish(holder.purpose, directory, earlier.name)
+        raise RefusedError(
+            f"{holder.summary}, which has not finished: add --force, or first run {command}"
+        )
 
     def _earlier_services(self, outage: Outage, text: str) -> tuple[str, ...]:
         """Return the recorded services if the record is for this node; otherwise wait for them."""
@@ -439,7 +448,8 @@ class Maintenance:
             return
         name, key = outage.machine.name, self.keys.drain_request(outage.node)
         self._show(outage, "drain it")
-        result = self.call(outage.machine, DRAIN_SCRIPT, key, "--force" if self.is_forced else "")
+        option = "--force" if self.is_forced else ""
+        result = self.call(outage.machine, DRAIN_SCRIPT, key, option, self.command)
         if result.exit_code == 0:
             return
         problem = f"{name} could not be drained: {failure_cause(result)}"

@@ -75,6 +75,7 @@ class _HeartbeatState:
 class _MaintenanceState:
     message: Annotated[str, json_records.Key("sentence")]
     node: str
+    fix: str = ""
 
 
 @frozen_dataclass

@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shlex
 import time
 
 from nodeagent.core.control_characters import one_line
@@ -29,6 +30,7 @@ from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 RESTART, UPDATE = "restart", "update"
+COMMANDS = ("push", "reboot", "remove")  # that take a node out of service
 _VALUE = re.compile(rf"(?P<node>{NODE_NAME_PATTERN})(?: (?P<command>[a-z]{{1,20}}) (?P<owner>.*))?")
 
 
@@ -39,12 +41,18 @@ class Holder:
     node: str
     purpose: str  # RESTART, UPDATE, or the name of a command
     details: str = ""  # who runs the command, or why the update is overdue
+    fix: str = ""  # the command that finishes the work of an interrupted one
 
     @property
     def is_command(self) -> bool:
         return self.purpose not in (RESTART, UPDATE)
 
     def __str__(self) -> str:
+        advice = f"; if that was interrupted, run `{self.fix}`" if self.fix else ""
+        return f"{self.summary}{advice}"
+
+    @property
+    def summary(self) -> str:
         work = {RESTART: "a restart", UPDATE: "an update"}.get(self.purpose, f"`{self.purpose}`")
         details = f" ({one_line(self.details[:150])})" if self.details else ""
         return f"{self.node} is out of service for {work}{details}"
@@ -71,7 +79,9 @@ class MaintenanceLock:
             found = _VALUE.fullmatch(self.entry.value[:300])
             parts = found.groupdict("") if found else {}
             purpose = parts.get("command") or RESTART
-            holders.append(Holder(parts.get("node", "a node"), purpose, parts.get("owner", "")))
+            node = parts.get("node", "a node")
+            fix = command_to_finish(purpose, self.keys.cluster, node) if purpose in COMMANDS else ""
+            holders.append(Holder(node, purpose, parts.get("owner", ""), fix))
         slot = UpdateSlot.parse(self.slot_entry.value)
         if slot.node and slot.phase != "failed":
             holders.append(Holder(slot.node, UPDATE, slot.problem))
@@ -97,6 +107,17 @@ class MaintenanceLock:
         if self.slot_entry.index or self.entry.session:
             return self.unchanged
         return *self.unchanged, Op("set", self.keys.restart_lock, f"{self.entry.value} ")
+
+
+def command_to_finish(command: str, directory: str, node: str) -> str:
+    """Return the command line that ends the drain and the lock which one of COMMANDS has left."""
+    words = [] if command == "push" else [node]
+    return shlex.join(["nodeagent", command, directory, *words])
+
+
+def draining_command(marker: str) -> str:
+    """Return the command that has written `paths.PUSH_DRAINED`; earlier releases leave it empty."""
+    return marker.strip() if marker.strip() in COMMANDS else "push"
 
 
 def describe_user(now: float) -> str:

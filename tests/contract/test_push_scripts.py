@@ -57,7 +57,7 @@ def files_of(node: Node) -> dict[Path, str]:
     if node.drained_by:
         files[REQUEST] = ""
     if node.drained_by == "push":
-        files[paths.PUSH_DRAINED] = ""
+        files[paths.PUSH_DRAINED] = node.drained_marker
     return files
 
 

@@ -33,13 +33,21 @@ from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine, try_engine_query
-from nodeagent.diagnose.services.failures import ServiceFailure, join_names, on_node, on_server
+from nodeagent.diagnose.services.failures import (
+    Explanation,
+    ServiceFailure,
+    join_names,
+    on_node,
+    on_server,
+)
+from nodeagent.diagnose.use.aside import finishing_fixes
 from nodeagent.diagnose.use.containers import last_log_lines, list_tasks
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, post_startup_check
+from nodeagent.shared.fixes import Fixes
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import count_noun
 from nodeagent.shared.service_state import states_of
@@ -114,7 +122,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             cause=f"service {failed.service} {failed.symptom}: {why.cause}",
             evidence=(*why.evidence, *log_evidence, *age_evidence),
-            fix=why.fix,
+            fix=_fix_for(facts, why),
             look=tuple(command for command in why.look if command != this_command),
             service=failed.service,
             peer=why.peer,
@@ -134,6 +142,13 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             is_transient=missing.get("is_new", False),
             explains=("use.ports",),
         )
+
+
+def _fix_for(facts: Facts, why: Explanation) -> Fixes:
+    """Return the explanation's fix, unless an unfinished command has drained the node."""
+    by_node = finishing_fixes(facts) if why.kind == "node-drained" else {}
+    names = [name for name in map(short_hostname, why.nodes) if name in by_node]
+    return (by_node[names[0]],) if names else why.fix
 
 
 def _check_replaced(facts: Facts) -> Iterator[Finding]:

@@ -15,6 +15,7 @@ from nodeagent.diagnose.consul.facts import CONSUL_AGENT
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
 from nodeagent.diagnose.steps import find_step
 from nodeagent.diagnose.swarm.membership import SWARM_ENGINE, read_swarm_view
+from nodeagent.diagnose.use.aside import finishing_fixes
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import short_hostname
@@ -86,7 +87,10 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
     nodes = facts[SWARM_NODES]
     own_id = facts[SWARM_ENGINE]["node_id"]
     is_being_updated = find_step(facts, "updates").get("state") == "waiting"
+    by_command = finishing_fixes(facts)
     for node in nodes:
+        if short_hostname(node["name"]) in by_command:  # which use.aside reports
+            continue
         is_drained_or_paused = node["id"] == own_id and node["availability"] != "active"
         held_for = node.get("held_for", "")
         if is_drained_or_paused and not is_being_updated and held_for in ("", MANUAL, LEAVE):

@@ -40,6 +40,7 @@ def node_state() -> "dict[str, Any]":
         "changed_json": read_text(paths.PUSH_CHANGED),
         "serials_json": read_text(paths.PUSH_SERIALS),
         "is_drained_by_push": os.path.exists(paths.PUSH_DRAINED),
+        "drained_marker": read_text(paths.PUSH_DRAINED),
         "backup_bytes": sum(map(file_size, glob.glob(f"{paths.BACKUPS}/*.backup"))),
         "release": read_text(paths.RELEASE_DIGEST).strip(),
         "old_release": read_text(paths.PUSH_OLD_RELEASE).strip(),

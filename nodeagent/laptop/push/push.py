@@ -47,6 +47,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
 from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys import Cluster
@@ -134,6 +135,7 @@ class Pusher:
                 services = RemoteServices(self.cluster, node_state.servers_in(rollout.states))
                 running = services.running() if rollout.needs_check_of_services else set()
                 self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
+                self._release_kept_lock(rollout, lock)
                 services.wait(running, "the nodes are changed", request.timeout_s)
         return replace(rollout, has_new_credentials=are_new, has_new_heartbeat=has_new_url)
 
@@ -306,6 +308,13 @@ class Pusher:
         if unlisted:
             self.cluster.say(describe_unlisted(self.cluster, unlisted, "not changed"))
         return Rollout(written, cluster, plans, unlisted)
+
+    def _release_kept_lock(self, rollout: Rollout, lock: PushLock) -> None:
+        """Release the lock of a push that was killed before it had left a trace on its node."""
+        states = rollout.states
+        ready = [each for each in states.values() if each.status.state == "ready"]
+        maintenance = Maintenance(self.cluster, lock, "push", states, 0, is_forced=False)
+        maintenance.forget(*(short_hostname(each.hostname) for each in ready))
 
     def _push_credentials(
         self, credentials: Credentials, rollout: Rollout, *, is_plan: bool

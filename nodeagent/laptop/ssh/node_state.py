@@ -24,6 +24,7 @@ from nodeagent.machine.docker.responses import (
 )
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
+from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -45,6 +46,7 @@ class NodeState:
     changed_json: str = ""  # these two are for `laptop/push/serial.py`
     serials_json: str = ""
     is_drained_by_push: bool = False
+    drained_marker: str = ""  # see `draining_command`
     backup_bytes: int = 0
     release: str = ""  # the digest of the installed release's file
     old_release: str = ""
@@ -143,7 +145,7 @@ def read_states(
     )
     for machine, answer in answers.items():
         if isinstance(answer, NodeState) and answer.is_drained_by_push:
-            cluster.say(describe_drained(cluster, machine))
+            cluster.say(describe_drained(cluster, machine, answer))
     return answers
 
 
@@ -158,11 +160,10 @@ def servers_in(states: Mapping[Target, NodeState]) -> list[Target]:
     return sorted(servers, key=lambda each: states[each].status.state != "ready")
 
 
-def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
-    return (
-        f"{machine.name}: is drained by a command that has not finished; this ends the drain: "
-        f"{cluster.directory.command('push')}"
-    )
+def describe_drained(cluster: RemoteCluster, machine: Target, state: NodeState) -> str:
+    command = draining_command(state.drained_marker)
+    fix = command_to_finish(command, str(cluster.directory.path), machine.name)
+    return f"{machine.name}: is drained by a `{command}` that has not finished; this ends it: {fix}"
 
 
 def read_required_states(

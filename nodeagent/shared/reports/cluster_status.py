@@ -24,7 +24,7 @@ from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
-from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
+from nodeagent.core.wrap_text import wrap_command, wrap_paragraph, wrap_row
 from nodeagent.machine.consul.responses import parse_members
 from nodeagent.machine.model import (
     ENGINE_SERVICE,
@@ -135,7 +135,9 @@ def _maintenance(probes: Probes) -> JsonObject | None:
     except (HostError, OSError, ValueError, KeyError, TypeError):
         return None
     holders = MaintenanceLock.among(keys, entries).holders
-    return {"sentence": str(holders[-1]), "node": holders[-1].node} if holders else None
+    if not holders:
+        return None
+    return {"sentence": holders[-1].summary, "node": holders[-1].node, "fix": holders[-1].fix}
 
 
 def _heartbeat(probes: Probes) -> JsonObject | None:
@@ -421,6 +423,9 @@ def format_table(
     alive = [node["state"] != "missing" for node in nodes if node["role"] == "server"]
     if alive and 2 * sum(alive) <= len(alive) and not cluster.get("consul_leader"):
         summary += wrap_paragraph(RECOVER_ADVICE.format(recover_command), columns)
+    if fix := (cluster.get("maintenance") or {}).get("fix"):
+        summary.append("if the command that holds the maintenance lock was interrupted, run:")
+        summary += wrap_command(fix, columns, "  ")
     facts = _cluster_facts(cluster, read_on, services_command)
     paragraphs = (
         _node_rows(nodes, columns),

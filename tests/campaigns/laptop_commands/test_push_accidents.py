@@ -186,7 +186,7 @@ def test_the_next_command_ends_the_drain_of_a_killed_push(site: Site) -> None:
     with site.push_that_has_drained():
         site.laptop.must("kill -KILL -- -$(cat pid)")
     assert site.is_worker_drained
-    advice = "worker-p1: is drained by a command that has not finished; this ends the drain: "
+    advice = "worker-p1: is drained by a `push` that has not finished; this ends it: "
     assert f"{advice}nodeagent push demo\n" in site.laptop.must("nodeagent push demo --plan")
     site.laptop.must(f"nodeagent add demo worker-p1 {LOGINS['worker-p1']} --open")
     assert not site.is_worker_drained

@@ -21,7 +21,7 @@ from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Grant, GrantedSave, VolumeRestore, WantedVolume
-from tests.unit.clusters.shop import START_FIRST, Shop, template
+from tests.unit.clusters.shop import START_FIRST, STEPS, Shop, template
 
 KEYS = KvKeys("nodeagent/demo/")
 
@@ -267,8 +267,8 @@ def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     machine.systemd.executed.clear()
     for _ in range(3):
         machine.systemd.units[SHUTDOWN_UNIT.unit] = Unit("loaded", "active")
-        shutdown_drain.after_round(machine.spec, Cycle(()))
-    [command] = machine.systemd.executed
+        shutdown_drain.ensure_unit()
+    [command, _start] = machine.systemd.executed
     assert f"--unit={SHUTDOWN_UNIT.unit}" in command
     assert "$" not in str(command), "a daemon-reload would double it"
 
@@ -285,12 +285,9 @@ def test_a_termination_notice_drains_the_node_until_it_is_withdrawn() -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     notices = map(TerminationNotice, ["", "terminate", "terminate", ""])
     shutdown_drain = ShutdownDrain(shop["worker21"].host, notices.__next__)
-    shutdown_drain.after_round(shop["worker21"].spec, Cycle(()))
-    assert f"--unit={SHUTDOWN_UNIT.unit}" in shop["worker21"].systemd.executed.pop()
-    shutdown_drain.after_round(
-        shop["worker21"].spec, Cycle(())
-    )  # the unit is not there: somebody has stopped it
-    assert f"--unit={SHUTDOWN_UNIT.unit}" in shop["worker21"].systemd.executed.pop()
+    for _ in range(2):  # the second time, the unit is not there: somebody has stopped it
+        shutdown_drain.after_round(shop["worker21"].spec, Cycle((), paused="paused"))
+        assert f"--unit={SHUTDOWN_UNIT.unit}" in shop["worker21"].systemd.executed.pop(-2)
     availabilities = []
     for _ in range(4):
         assert shutdown_drain.poll_provider()
@@ -339,6 +336,16 @@ def test_a_node_that_a_restore_is_using_stays_until_that_has_ended(command: str,
     assert f"the restore of db is using {name}" in shop.messages["drain"]
     consul.transact(Op("delete", KEYS.volume_restore("r")))
     shop.until(lambda: shop.nodes[name].availability == "drain")
+
+
+def test_a_node_that_a_command_has_drained_names_the_command_that_ends_that() -> None:
+    shop = Shop()
+    worker = shop["worker21"]
+    worker.files.write(paths.PUSH_DRAINED, "reboot\n", 0o600)
+    shop.drain("worker21")
+    results = run_cycle(worker.spec, worker.host, STEPS, lambda _: None).results
+    assert results[-1].notice.endswith("interrupted: nodeagent reboot demo worker21)")
+    assert results[-1].is_pending, "nothing would wake it when the drain ends"
 
 
 def test_a_forced_drain_does_not_wait_for_a_restore() -> None:

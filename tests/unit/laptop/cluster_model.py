@@ -59,6 +59,7 @@ class Node:
     serials_json: str = ""
     secrets: str = ""
     drained_by: str = ""  # "push", "update" or "owner"
+    drained_marker: str = ""  # which command that was, if it is "push"
     labels: dict[str, str] = field(default_factory=dict)  # in the Swarm
     is_up: bool = True
     is_installed: bool = True
@@ -112,6 +113,7 @@ class Node:
             {name: getattr(self, name) for name in names}
             | {"processor": "x86_64", "status_json": self.status, "boot_id": str(self.boots)}
             | {"is_drained_by_push": self.drained_by == "push"}
+            | {"drained_marker": self.drained_marker if self.drained_by == "push" else ""}
             | {"version_line": f"nodeagent {version}", **self.reported}
         )
 
@@ -401,6 +403,7 @@ class RollingUpdate:
     model: ClusterModel
     due: list[Node]
     seen: MaintenanceLock | None = None
+    was_out: bool = False  # the node in the slot, before its update
 
     def tick(self) -> None:
         model, store = self.model, self.model.consul
@@ -422,6 +425,7 @@ class RollingUpdate:
 
     def _drain(self, node: Node) -> None:
         """The real one passes over a node whose services could lose their data."""
+        self.was_out = node.hostname in self.model.out_of_service
         may_lose_data, self.model.may_lose_data = self.model.may_lose_data, True
         self.model.drain(node, "update")
         self.model.may_lose_data = may_lose_data
@@ -438,6 +442,8 @@ class RollingUpdate:
             phase == "update" or not are_all_there or not node.is_member
         ):
             model.undrain(node, "update")
+            if not self.was_out:  # even with a drain that the owner has passed over with --force
+                model.out_of_service.discard(node.hostname)
             model.consul.transact(self._write("", "", lock))
 
     def _write(self, node: str, phase: str, lock: MaintenanceLock) -> Op:

@@ -305,6 +305,7 @@ class Shell:
                 self._install(node, arguments[1], files)
             case maintenance.DRAIN_SCRIPT:
                 assert f"/{node.hostname}/" in arguments[0], "the key is not this node's"
+                node.drained_marker = f"{arguments[2]}\n"
                 return self._drain(node, is_forced=arguments[1] == "--force")
             case maintenance.UNDRAIN_SCRIPT:
                 pass

@@ -312,7 +312,8 @@ class Sequencer:
         if BAD_OPTION in str(content):
             del content["engine"]
         laptop.directory.write_cluster_yaml(yaml.safe_dump(content))
-        nodes = [node for node in self.model.nodes.values() if node.spec]
+        # A machine that is still down was removed as destroyed.
+        nodes = [node for node in self.model.nodes.values() if node.spec and node.is_up]
         for node in nodes:  # the other copy's new machines come with their files, as in a merge
             file = f"nodes/{node.hostname}.yaml"
             if node.hostname not in self._names(copy):
@@ -425,6 +426,8 @@ class Sequencer:
                 each.lock_session = None
         if command.words[0] in ("push", "remove", "reboot") and len(self.running) == 1:
             other = next(copy for copy in self.copies if copy.laptop is not command.laptop)
+            if accident == "sleep":  # its push may discard what is not confirmed on this node yet
+                other.seen_values.add(_reaper_after(node.spec))
             self._edit(other)
             self._type(other, "push", *self._without(other), is_calm=True)
 
@@ -462,7 +465,8 @@ class Sequencer:
             name = node.hostname
             is_reached = node.is_up and name in command.may_change and command.words[0] != "drain"
             is_concerned = f"{name}: drain it" in said or (exit_code == 0 and is_reached)
-            is_said = re.search(rf"{name}\b.* drained\b.*(nodeagent push|run this again)", said)
+            advice = f"nodeagent (push|(reboot|remove) demo {name})|run this again"
+            is_said = re.search(rf"{name}\b.* drained\b.*({advice})", said)
             if node.drained_by == "push" and is_concerned and not is_said:
                 self.model.harms.append(f"drained: {name}, and {command.words} does not say so")
             if node.drained_by == "push" and f"{name}: ready" in said:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -133,6 +134,36 @@ def test_a_restore_that_needs_the_end_of_an_earlier_drain_gets_it(
 
     clock.on_wait = finish_restore
     assert "Waiting, because" in typed("reboot birch")
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_after_a_kill_at_any_call_the_advice_ends_the_lock_and_the_drain(
+    laptop: Laptop, command: str
+) -> None:
+    """The edit is taken back first, so that only what the push has left can give it work."""
+    model, files = copy.deepcopy(vars(laptop.model)), copy.deepcopy(vars(laptop.directory.files))
+    advised = 0
+    for last_call in itertools.count():
+        vars(laptop.model).update(copy.deepcopy(model))
+        vars(laptop.directory.files).update(copy.deepcopy(files))
+        calls = itertools.count()
+
+        def kill(*_call: object, calls: Iterator[int] = calls, last: int = last_call) -> None:
+            if next(calls) >= last:
+                raise Killed
+
+        laptop.shell.before_call = kill
+        if run_command(command.split()[0], command.split()[1:])[1] == Exit.OK:
+            break
+        laptop.shell.before_call = lambda *_: None
+        for holder in MaintenanceLock.among(KEYS, laptop.model.consul.kv).holders:
+            laptop.directory.files.remove(Path("demo/nodes/birch.yaml"))
+            if laptop["birch"].drained_by:
+                assert f"this ends it: {holder.fix}" in typed("push --plan")
+            typed(holder.fix.removeprefix("nodeagent ").replace(" demo", ""))
+            advised += 1
+        assert not is_held(laptop)
+    assert advised > 5
 
 
 @pytest.mark.parametrize("when", ["confirmation", "drain"])

@@ -47,6 +47,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import data_risks, swarm_nodes
 from nodeagent.shared.disruption import LocalData, find_local_data, may_leave_data
+from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MAX_MOVE_TIMEOUT_S,
@@ -64,6 +65,7 @@ from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local
 from nodeagent.spec.spec import NodeSpec
 
 IDLE_SUMMARY = "this node is not moving any tasks"
+COMMAND_POLL_S = 1.0  # while a command such as `reboot` keeps this node drained
 _MAX_NAMES = 5
 
 
@@ -73,6 +75,7 @@ class DrainState:
 
     node: str
     has_rebooted: bool  # it requested a drain at its shutdown, and has booted since
+    drained_marker: str | None = None  # the text of `paths.PUSH_DRAINED`
     own_entries: Entries = field(default_factory=dict)  # this node's keys in Consul
     shared_storage: SharedStorage | None = None  # None: it is not known
     cluster: MembersState | None = None
@@ -93,6 +96,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     boot_of_request = host.files.read(paths.DRAINED_AT_SHUTDOWN)
     boot_id = host.files.read(paths.BOOT_ID) or ""
     state = DrainState(node, has_rebooted=boot_of_request not in (None, boot_id))
+    state = replace(state, drained_marker=host.files.read(paths.PUSH_DRAINED))
     keys, now = KvKeys(spec.key_prefix), host.clock.now()
     state = replace(state, own_entries=host.consul.get(keys.node_prefix(node)))
     with contextlib.suppress(HostError):  # a volume plugin that hangs must not stop the drains
@@ -165,6 +169,9 @@ def diff(spec: NodeSpec, state: DrainState) -> Plan:
         return change(*records)
     plan = done(IDLE_SUMMARY) if state.cluster is None else _plan_drains(spec, state, state.cluster)
     notices = (_own_drain_notice(keys, state), _data_notice(state.data_warnings))
+    if notices[0] and state.drained_marker is not None and not spec.is_server:
+        # A worker does not watch its own keys, and this advice must end with the drain.
+        plan = replace(plan, is_pending=True, poll_s=COMMAND_POLL_S)
     return replace(plan, notice="; ".join(filter(None, notices)))
 
 
@@ -183,8 +190,13 @@ def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
     if request is None or request.reason in SHUTDOWN_REASONS:
         return ""
     status = request.matching(DrainStatus.parse(state.own_value(keys.drain_status(state.node))))
-    is_drained = status is not None and status.state != "stopped"
-    return "it is drained (to undo: nodeagent drain --back)" if is_drained else ""
+    if status is None or status.state == "stopped":
+        return ""
+    if state.drained_marker is None:
+        return "it is drained (to undo: nodeagent drain --back)"
+    command = draining_command(state.drained_marker)
+    fix = command_to_finish(command, keys.cluster, state.node)
+    return f"`{command}` has drained it (if that was interrupted: {fix})"
 
 
 def _data_notice(warnings: Sequence[str]) -> str:

@@ -149,6 +149,12 @@ CASES = (
         "in maintenance since 20",
         out_of_service("maintenance", "node", ""),
     ),
+    Case(
+        "killed-reboot",
+        "use.aside",
+        "`reboot` has taken worker1 out of service",
+        out_of_service("command", "worker1", "reboot"),
+    ),
     Case("scaled", "use.aside", "scaled to 0", out_of_service("service", "db", "3", is_new=False)),
     Case("stopped", "use.aside", "stopped by hand at 20", container(state="stopped")),
     Case("paused", "use.aside", "was paused", container(state="paused")),

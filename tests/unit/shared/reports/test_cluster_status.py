@@ -141,7 +141,8 @@ def test_the_holder_of_the_maintenance_lock_is_shown() -> None:
     asked.answers[url % "worker/updates"] = HttpResponse(404, {}, "")
     cluster = cluster_status.read(asked)
     line = "Maintenance: worker1 is out of service for `reboot` (ann on laptop)"
-    assert line in cluster_status.format_table(cluster, 80).splitlines()
+    lines = cluster_status.format_table(cluster, 80).splitlines()
+    assert {line, "  nodeagent reboot demo worker1"} <= set(lines)
     assert_fits(cluster, "cluster.schema.json")
 
 

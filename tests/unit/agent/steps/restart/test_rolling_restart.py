@@ -103,7 +103,9 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
         ),
         pytest.param(
             replace(FREE, lock=held("server12 reboot ann", "s")),
-            ["wait the maintenance lock: server12 is out of service for `reboot` (ann)"],
+            [
+"wait the maintenance lock: server12 is out of service for `reboot` (ann); if that "
+"was interrupted, run `nodeagent reboot demo server12`"],
             id="a-command-holds-it-for-another",
         ),
         pytest.param(
