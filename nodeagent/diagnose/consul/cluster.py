@@ -565,6 +565,7 @@ def _lost_servers_finding(facts: Facts, lost: LostServers, voters: list[str]) ->
             safe(lost.add_command(cluster, name), place=LAPTOP, comment="for a new machine")
             for name in lost.missing(voters)
         ),
+        is_persistent=True,
     )
 
 
