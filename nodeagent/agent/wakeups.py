@@ -36,6 +36,8 @@ STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
 # drain.
 STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
+# A command that releases its lock may have started or stopped services on volumes.
+STEPS_FOR_DATA_LOCK = frozenset({"locations", *STEPS_FOR_RESTART_LOCK})
 
 # See `RateLimit`.
 BURST_S = 20.0
@@ -219,24 +221,34 @@ def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
     steps: set[str] = set()
     has_publisher = False
     for key in changed_keys:
-        node = keys.node_of(key)
-        if key == keys.first_token_request(node):
-            steps |= STEPS_FOR_TOKEN_REQUEST
-        elif key in (keys.timeline(node), keys.local_volumes(node)):
-            steps |= STEPS_FOR_READY_NODE
-        elif key in (keys.node_volumes(node), keys.volume_grant(node), keys.volumes_news):
-            steps.add("volumes")
-        elif key in (keys.drain_request(node), keys.drain_status(node)):
-            steps |= STEPS_FOR_DRAIN
-        elif key == keys.restart_lock:
-            steps |= STEPS_FOR_RESTART_LOCK
-        elif key in (keys.tunnels, keys.tunnel_report(node)):
-            steps |= STEPS_FOR_TUNNELS
-        elif key in _publisher_keys(keys, key):
+        if key in _publisher_keys(keys, key):
             has_publisher = True
-        elif key not in _diagnose_keys(keys, node):
+        elif own_steps := _steps_for(keys, key):
+            steps |= own_steps
+        elif key not in _diagnose_keys(keys, keys.node_of(key)):
             return None
     return Readers(frozenset(steps), has_publisher)
+
+
+def _steps_for(keys: KvKeys, key: str) -> frozenset[str]:
+    if key.startswith(keys.data_locks):
+        return STEPS_FOR_DATA_LOCK
+    node = keys.node_of(key)
+    steps_by_key = {
+        keys.first_token_request(node): STEPS_FOR_TOKEN_REQUEST,
+        keys.timeline(node): STEPS_FOR_READY_NODE,
+        keys.local_volumes(node): STEPS_FOR_READY_NODE,
+        keys.node_volumes(node): frozenset({"volumes"}),
+        keys.volume_grant(node): frozenset({"volumes"}),
+        keys.volumes_news: frozenset({"volumes"}),
+        keys.unidentified_volumes: frozenset({"locations"}),
+        keys.drain_request(node): STEPS_FOR_DRAIN,
+        keys.drain_status(node): STEPS_FOR_DRAIN,
+        keys.restart_lock: STEPS_FOR_RESTART_LOCK,
+        keys.tunnels: STEPS_FOR_TUNNELS,
+        keys.tunnel_report(node): STEPS_FOR_TUNNELS,
+    }
+    return steps_by_key.get(key, frozenset())
 
 
 def _publisher_keys(keys: KvKeys, key: str) -> tuple[str, ...]:

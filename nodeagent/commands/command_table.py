@@ -198,6 +198,9 @@ INTERNAL_COMMANDS = {
     "block-volumes": Command(
         "internal_commands", "block the volumes that are waiting for a restore; the agent runs it"
     ),
+    "identify-volumes": Command(
+        "internal_commands", "record the identity of the volumes that tasks use; the agent runs it"
+    ),
     "try-storage": Command(
         "internal_commands", "test access to the backup storage; push and bootstrap run it"
     ),

@@ -28,6 +28,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
     about = f"wait at most S seconds for the services (default: {TIMEOUT_S:g})"
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
+    about = "remove the stack's services that are no longer in the file, before others start"
+    parser.add_argument("--prune", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -38,9 +40,14 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.docker.cli import DockerCli
 
     cluster, docker = open_cluster(arguments.directory), DockerCli()
+    command = ["nodeagent", "deploy", *map(str, (arguments.directory, *arguments.files))]
+    if arguments.name is not None:
+        command += ["--name", arguments.name]
     request = deploy.DeployRequest(
         stack=read_stack(StackFiles(arguments.files, os.environ), arguments.name, docker),
+        command=command,
         is_plan=arguments.plan,
+        is_pruning=arguments.prune,
         timeout_s=arguments.timeout,
         explain=partial(explain_service, cluster),
     )

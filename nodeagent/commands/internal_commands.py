@@ -58,6 +58,7 @@ def add_to(commands: Any) -> None:
     about = "the path of the user's cluster directory, for commands in messages"
     parser.add_argument("--directory", metavar="NAME", help=about)
     add("block-volumes", run_block_volumes)
+    add("identify-volumes", run_identify_volumes)
     add("try-storage", run_try_storage, "sudo nodeagent try-storage")
     add("install-wireguard", run_install_wireguard)
     add("wait-for-encryption", run_wait_for_encryption)
@@ -252,6 +253,14 @@ def run_block_volumes(_arguments: argparse.Namespace) -> int:
 
     local = local_backup_job()
     awaited.BlockVolumes(tuple(awaited.observe(local.spec, local.host).awaited)).apply(local.host)
+    return Exit.OK
+
+
+def run_identify_volumes(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volume_backups import identity
+    from nodeagent.commands.backup import local_backup_job
+
+    identity.identify_all(local_backup_job().host)
     return Exit.OK
 
 

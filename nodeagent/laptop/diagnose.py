@@ -36,6 +36,7 @@ from nodeagent.laptop.status import (
 )
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.findings import (
+    DATA_CHECK,
     LAYERS,
     SCHEMA_VERSION,
     Check,
@@ -625,8 +626,10 @@ def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterStatus
 
 
 def _rank(finding: ClusterFinding) -> tuple[int, bool, int]:
-    """Sort failures first; among them, those that other nodes notice; then by layer."""
+    """Sort faults of the data first; then failures, first those that other nodes notice."""
     severity = 0 if finding.is_cause_of_failure else _SEVERITY_RANKS[finding.status]
+    if (finding.check.id, finding.status) == (DATA_CHECK, "fail") and finding.is_from_server:
+        severity = -1
     return severity, not finding.effects, finding.layer_rank
 
 

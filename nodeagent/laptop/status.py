@@ -26,7 +26,7 @@ from nodeagent.shared.records.encryption_records import Phase
 from nodeagent.shared.reports import cluster_status
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text
 
-TIMEOUT_S = 25.0  # ssh connects within 10 s, and `status` has ten requests of 1 s at most
+TIMEOUT_S = 25.0  # ssh connects within 10 s, and each request of `status` times out after 1 or 2 s
 
 
 @frozen_dataclass(kw_only=True)
@@ -79,6 +79,14 @@ class _MaintenanceState:
 
 
 @frozen_dataclass
+class _DataFault:
+    kind: str
+    service: str
+    volumes: tuple[str, ...]
+    message: Annotated[str, json_records.Key("sentence")]
+
+
+@frozen_dataclass
 class ClusterStatus:
     """What `status --cluster --json` prints: docs/cluster.schema.json."""
 
@@ -90,6 +98,7 @@ class ClusterStatus:
     swarm: _SwarmState | None = None
     consul_leader: str = ""
     heartbeat: _HeartbeatState | None = None
+    data_faults: tuple[_DataFault, ...] | None = None
     maintenance: _MaintenanceState | None = None
 
     def node_of(self, machine: Target) -> ClusterMember | None:
@@ -234,6 +243,7 @@ class ClusterStatusReader:
             services_command=machine.login.command_line("nodeagent services"),
             read_on=machine.name,
             recover_command=recover,
+            diagnose_command=self._cluster.directory.command("diagnose"),
         )
         if all(node["state"] == "ready" for node in status["nodes"]):
             return table

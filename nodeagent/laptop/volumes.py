@@ -5,25 +5,20 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.core.json_records import dump
 from nodeagent.laptop import backup
-from nodeagent.laptop.disruption import read_storage
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.machine.model import MAX_OPS, Entry
-from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.disruption import FORCE_ADVICE
 from nodeagent.shared.records.kv_keys import keys_of
-from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.judge import VolumeFacts, judge_volumes
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import SharedStorage
 from nodeagent.shared.volumes.problems import find_problems
 
 
@@ -32,16 +27,17 @@ def read_locations(
 ) -> Locations:
     """Return the volumes' locations. If Consul does not answer, only node labels are used."""
     keys = keys_of(cluster.directory.cluster_name())
-    if any(map(backup_volumes.single_volumes, listing.services)):
-        consul = RemoteConsul(cluster, list(servers), patience_s=0)
-        with contextlib.suppress(HostError):
-            prefixes = (keys.volume_locations, keys.volume_restore(""), keys.repository(""))
-            return Locations(listing, keys, consul.get(*prefixes))
-    return Locations(listing, keys, {})
+    labels = Locations(listing, keys, {})
+    with contextlib.suppress(HostError):
+        return with_records(cluster, servers, labels, patience_s=0)
+    return labels
 
 
 def with_records(
-    cluster: RemoteCluster, servers: Sequence[Target], locations: Locations
+    cluster: RemoteCluster,
+    servers: Sequence[Target],
+    locations: Locations,
+    patience_s: float = RemoteConsul.patience_s,
 ) -> Locations:
     """Add all volume records from Consul.
 
@@ -50,44 +46,59 @@ def with_records(
     keys, names = locations.keys, {node.name for node in locations.swarm.nodes}
     prefixes = [keys.volume_locations, keys.volume_restore(""), keys.repository("")]
     prefixes += [*map(keys.local_volumes, names), *map(keys.shared_storage, names)]
-    consul = RemoteConsul(cluster, list(servers), purpose="read the volumes' records in")
+    consul = RemoteConsul(
+        cluster, list(servers), patience_s, purpose="read the volumes' records in"
+    )
     entries: dict[str, Entry] = {}
     for start in range(0, len(prefixes), MAX_OPS):
         entries |= consul.get(*prefixes[start : start + MAX_OPS])
     return replace(locations, entries=entries)
 
 
-def with_present_volumes(cluster: RemoteCluster, locations: Locations) -> Locations:
-    """Ask the ready nodes for their volumes: reports lag, and earlier releases send none."""
-    ready = [node for node in locations.swarm.nodes if node.state == "ready"]
-    names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
-    entries = dict(locations.entries)
-    for machine, report in cluster.on_each(partial(read_storage, cluster), list(names)).items():
-        if not isinstance(report, HostError):
-            own = LocalVolumes(tuple(str(volume.get("Name")) for volume in report.volumes))
-            shared = SharedStorage.find(report.mounts, report.volumes)
-            entries[locations.keys.local_volumes(names[machine])] = Entry(dump(own), 0)
-            entries[locations.keys.shared_storage(names[machine])] = Entry(dump(shared), 0)
-    return replace(locations, entries=entries)
-
-
 def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: str) -> None:
-    """Raise RefusedError if the node has the live copy of a volume, even of a stopped service."""
+    """Raise RefusedError if the node has the live copy of a volume, even if nothing uses it."""
     lines = []
     moved: set[str] = set()
-    for volume, users in locations.users.items():
-        if volume in moved or node not in [each.name for each in locations.nodes_of(volume)]:
+    for volume in judge_volumes(locations).values():
+        if volume.name in moved or not _is_kept_on(locations, volume, node):
             continue
-        moved.update(name for user in users for name in locations.volumes_of(user))
-        nodes = locations.swarm.nodes
-        workers_first = sorted(nodes, key=lambda each: (each.role != "worker", each.name))
-        ready = [each.name for each in workers_first if each.state == "ready" and each.name != node]
-        suitable = pins.suitable_nodes(users, nodes)
-        target = min(ready, key=lambda name: name not in suitable, default="NODE")
-        lines.append(one_line(f"{users[0].name} has data on {node}. To move it with its data:"))
-        lines.append(f"  {one_line(cluster.directory.command('move', users[0].name, target))}")
+        moved.update(name for user in volume.users for name in locations.volumes_of(user))
+        lines += _how_to_keep(cluster, locations, volume, node)
     if lines:
         raise RefusedError("\n".join([*lines, FORCE_ADVICE]))
+
+
+def _is_kept_on(locations: Locations, volume: VolumeFacts, node: str) -> bool:
+    """Whether a node has data that would be lost with it. Running replicas may replicate theirs."""
+    if node not in [each.name for each in volume.homes] or volume.status == "new":
+        return False
+    services = locations.mounted_by.get(volume.name, [])
+    if volume.status == "per-node":
+        return not any(service.is_global or service.replicas for service in services)
+    sources = {m.source for each in locations.swarm.services for m in each.template.mounts}
+    is_disposable = volume.name in sources and not services
+    return bool(volume.users) or not (is_disposable or volume.status == "unrecorded")
+
+
+def _how_to_keep(
+    cluster: RemoteCluster, locations: Locations, volume: VolumeFacts, node: str
+) -> list[str]:
+    command, nodes = cluster.directory.command, locations.swarm.nodes
+    if len(volume.homes) > 1 and not volume.users:
+        return [one_line(f"{node} has its own copy of {volume.name}, which cannot be moved.")]
+    workers_first = sorted(nodes, key=lambda each: (each.role != "worker", each.name))
+    ready = [each.name for each in workers_first if each.state == "ready" and each.name != node]
+    suitable = pins.suitable_nodes(volume.users, nodes)
+    target = min(ready, key=lambda name: name not in suitable, default="NODE")
+    if volume.users:
+        subject = volume.users[0].name
+        sentence = f"{subject} has data on {node}. To move it with its data:"
+    else:
+        subject = f"volume/{volume.name}"
+        sentence = (
+            f"{node} has the only live copy of {volume.name}, which no service uses. To move it:"
+        )
+    return [one_line(sentence), f"  {one_line(command('move', subject, target))}"]
 
 
 def describe_lost_volumes(

@@ -16,7 +16,12 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups import backup_volumes
-from nodeagent.shared.volumes.mounts import SharedStorage, is_concurrent, local_mounts
+from nodeagent.shared.volumes.mounts import (
+    SharedStorage,
+    is_concurrent,
+    local_mounts,
+    tasks_per_node,
+)
 
 
 @frozen_dataclass
@@ -56,14 +61,8 @@ _PER_REPLICA = re.compile(r"{{[^}]*\.Task\.Slot\b")
 
 
 def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]:
-    """Return the risk, if any, that two tasks of a service write to the same local volume.
-
-    A host-mode port keeps two tasks on different nodes, just as a limit of one replica per node
-    does.
-    """
-    has_host_port = any(port.mode == "host" and port.published for port in service.ports)
-    is_alone = service.template.max_replicas_per_node == 1 or has_host_port
-    if is_alone or service.is_job or is_concurrent(service):
+    """Return the risk, if any, that two tasks of a service write to the same local volume."""
+    if tasks_per_node(service) == 1 or service.is_job or is_concurrent(service):
         return []
     for mount in local_mounts(service, shared):
         if mount.is_read_only or _PER_TASK.search(mount.source):

@@ -22,8 +22,12 @@ from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records.kv_keys import Name
+from nodeagent.shared.records.kv_keys import KvKeys, Name
 from nodeagent.shared.records.volume_records import location_label
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.judge import find_live_copy
+from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     DISPOSABLE_LABEL,
     NOTHING_SHARED,
@@ -61,6 +65,7 @@ class LocalData:
     hostnames: tuple[Name, ...]  # of each task's node, spelled as a constraint needs it
     label: Name = ""  # the node label that records where its volume is
     other_node: Name = ""  # another node on which it could run
+    lacks_limit: bool = False  # once it is pinned, scaling it up would start a second writer
 
     @property
     def pinning(self) -> Pinning | None:
@@ -73,7 +78,9 @@ class LocalData:
             constraint = f"node.hostname=={self.hostnames[0]}"
             if self.label:
                 constraint = f"node.labels.{self.label}==true"
-            return Pinning((_command(*update, constraint, self.service),), _placement(constraint))
+            options = [pins.LIMIT_OPTION] if self.lacks_limit else []
+            stack_line = _placement(constraint, ", max_replicas_per_node: 1" if options else "")
+            return Pinning((_command(*update, constraint, *options, self.service),), stack_line)
         label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
         commands = [
             _command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
@@ -287,17 +294,19 @@ def find_local_data(
     shared_by_node: Mapping[str, SharedStorage],
 ) -> tuple[LocalData, ...]:
     """Return an entry for each node and service whose task there could start on another node."""
+    swarm = SwarmListing(list(services), list(tasks), nodes)
+    locations = Locations(swarm, KvKeys(""), {})  # the labels are enough for a node that is up
     nodes_by_id = {node.id: node for node in nodes}
     task_nodes: dict[str, list[SwarmNode]] = {}  # by the service's id
     started = set()  # services' ids and nodes' names; a task that is only assigned has no data yet
-    for task in tasks:
+    for task in swarm.tasks:
         node = nodes_by_id.get(task.node_id)
         if task.is_wanted and node is not None:
             task_nodes.setdefault(task.service_id, []).append(node)
             if task.state in ("starting", "running"):
                 started.add((task.service_id, node.name))
     found = []
-    for service in sorted(services, key=lambda service: service.name):
+    for service in sorted(swarm.services, key=lambda service: service.name):
         if not may_leave_data(service, nodes):
             continue
         own_nodes = task_nodes.get(service.id, [])
@@ -311,25 +320,27 @@ def find_local_data(
             shared = shared_by_node.get(name, NOTHING_SHARED)
             could_move = (service.id, name) in started and with_room - {name}
             if could_move and local_mounts(service, shared):
-                found += _with_location_label(
-                    LocalData(service.name, name, hostnames), service, nodes
-                )
+                lacks_limit = service.replicas == 1 and pins.lacks_limit(service)
+                data = LocalData(service.name, name, hostnames, lacks_limit=lacks_limit)
+                found += _with_location_label(data, service, locations)
     return tuple(found)
 
 
 def _with_location_label(
-    data: LocalData, service: SwarmService, nodes: Sequence[SwarmNode]
+    data: LocalData, service: SwarmService, locations: Locations
 ) -> list[LocalData]:
     """Add the label of the volume's location; return nothing if the task runs on a stray copy."""
-    mounts = local_mounts(service) if service.replicas == 1 else []
-    for label in (location_label(mount.source.rstrip("/")) for mount in mounts):
-        homes = [node.name for node in nodes if label in node.labels]
-        if homes == [data.node]:
+    for volume in locations.volumes_of(service):
+        status, homes = find_live_copy(locations, volume)
+        names = [node.name for node in homes] if status in ("recorded", "down") else []
+        if names == [data.node] and set(data.hostnames) == {homes[0].hostname}:
+            nodes = locations.swarm.nodes
             others = [n for n in nodes if n.name != data.node and n.state == "ready"]
             others = [n for n in others if meets_constraints(service.template, n)]
             others.sort(key=lambda n: (n.availability != "active", n.role != "worker", n.name))
-            return [replace(data, label=label, other_node=others[0].name if others else "")]
-        if homes and data.node not in homes:
+            other_node = others[0].name if others else ""
+            return [replace(data, label=location_label(volume), other_node=other_node)]
+        if names and data.node not in names:
             return []
     return [data]
 

@@ -35,6 +35,9 @@ SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.
 # The order of cause and effect: a fault in an earlier layer causes faults in later ones.
 LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
 
+#: A failure of this check comes before all others, because data is lost while it lasts.
+DATA_CHECK = "swarm.locations"
+
 CheckPatterns = tuple[str, ...]  # each is a check's id, a layer, or a glob such as `consul.*`
 
 
@@ -158,7 +161,7 @@ class Finding:
     fix: Fixes = ()  # commands that change something
     look: tuple[str, ...] = ()  # commands that change nothing, and show more than the finding does
     service: str = ""  # the Swarm service that it is about, if any
-    peer: str = ""  # a service that it cannot reach, whose node knows what listens there
+    peer: str = ""  # a service that it cannot reach, or that writes to the same volume
     nodes: tuple[str, ...] = ()  # the nodes that it is about, if not the diagnosed node
     is_elsewhere: bool = False  # the cause cannot be on the diagnosed node
     severity: Severity = "fail"
@@ -238,11 +241,14 @@ class Verdict:
 
     @property
     def root_cause(self) -> Result | None:
-        """The first failure, else the first crash, else the first warning.
+        """A fault of the data, else the first failure, the first crash, or the first warning.
 
         A warning from one of the agent's steps takes precedence over a failure in a later layer,
         because that failure follows from what the step has not done yet.
         """
+        for result in self.results:
+            if (result.check.id, result.status) == (DATA_CHECK, "fail"):
+                return result
         step_warning = None
         for result in self.results:
             if result.status == "fail":

@@ -91,8 +91,8 @@ def run_job(spec: NodeSpec, host: Host, call: Callable[[str], None]) -> None:
 
 def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     """Yield the cluster's problems, each worded to follow "because"; raises HostError."""
-    yield from _node_problems(spec, host)
     yield from _data_problems(spec, host)
+    yield from _node_problems(spec, host)
     yield from _service_problems(spec, host)
     yield from _backup_problems(spec, host)
 

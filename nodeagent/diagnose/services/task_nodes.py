@@ -18,7 +18,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmTask
-from nodeagent.shared.findings import Check, Finding, Result, Verdict
+from nodeagent.shared.findings import DATA_CHECK, Check, Finding, Result, Verdict
 from nodeagent.shared.fixes import A_SERVER, Fixes, restarts
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK, ServiceVerdict, select_results
@@ -76,7 +76,8 @@ def with_task_nodes(
 
 def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> ServiceVerdict:
     """Add to each finding about a peer what listens in that peer, as one of its nodes reports."""
-    peers = {result.finding.peer for result in own.verdict.results if result.finding} - {""}
+    connections = [result for result in own.verdict.results if result.check.id != DATA_CHECK]
+    peers = {result.finding.peer for result in connections if result.finding} - {""}
     if not peers:
         return own
     try:
@@ -88,7 +89,7 @@ def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> Servi
     results = []
     for result in own.verdict.results:
         finding = result.finding
-        if finding is None or finding.peer not in node_by_peer:
+        if finding is None or result not in connections or finding.peer not in node_by_peer:
             results.append(result)
             continue
         node = node_by_peer[finding.peer]

@@ -22,7 +22,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
 from nodeagent.shared.data_risks import DataRisk, find_risks
 from nodeagent.shared.disruption import UNEVEN_ADVICE, LocalData
-from nodeagent.shared.findings import Check, Facts, Finding, note, warning
+from nodeagent.shared.findings import DATA_CHECK, Check, Facts, Finding, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records.backup_records import (
     BEFORE_COMMAND,
@@ -32,13 +32,13 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
-from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     CONCURRENT_LABEL,
     DISPOSABLE_LABEL,
     NOTHING_SHARED,
     SharedStorage,
+    has_data,
 )
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
 
@@ -141,17 +141,20 @@ def _check_data_risks(facts: Facts) -> Iterator[Finding]:
 
 def _data_problems(context: Context) -> list[JsonObject]:
     """Return each `DataProblem` as JSON, on a manager."""
-    services = context.cached(list_services) or ()
-    with_volumes = [each for each in services if backup_volumes.single_volumes(each)]
-    if context.spec is None or not with_volumes:
+    services = context.cached(list_services)
+    if context.spec is None or services is None:
         return []
     query, keys = partial(query_engine, context), KvKeys(context.spec.key_prefix)
-    swarm = read_swarm_state(query, services, with_volumes, context.probes.clock()["now"]).swarm
-    tasks = [task for service in with_volumes for task in swarm.tasks_of(service)]
+    with_data = list(filter(has_data, services))
+    if not with_data and not read_consul_key(context, keys.volume_locations):
+        return []
+    swarm = read_swarm_state(query, services, with_data, context.probes.clock()["now"]).swarm
     listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
-    locations = Locations(SwarmListing(services, tasks, swarm.nodes), keys, entries)
+    locations = Locations(swarm, keys, entries)
     problems = find_problems(locations, restore_advice.directory_name(context.spec))
+    if not entries:  # a volume without a label may then be on shared storage
+        problems = [each for each in problems if locations.is_recorded(each.volumes[0])]
     return list(map(json_records.to_json, problems))
 
 
@@ -166,9 +169,10 @@ def _check_locations(facts: Facts) -> Iterator[Finding]:
             evidence=problem.notes,
             fix=problem.fix,
             service=problem.service,
+            peer=problem.other_service,
             severity="fail" if problem.is_fault else "warn",
             # Their fixes would pin the service to a node without its data, or let it start there.
-            explains=() if problem.kind == "stray" else ("swarm.data", "use.tasks"),
+            explains=("swarm.data", "use.tasks") if problem.concerns_tasks else (),
             is_elsewhere=True,
             is_persistent=True,
             is_fix_complete=True,
@@ -276,7 +280,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    Check("swarm.locations", "swarm", "each service uses its volume's live copy", _check_locations),
+    Check(DATA_CHECK, "swarm", "each volume has its data, and no second writer", _check_locations),
     Check("swarm.data", "swarm", "no service puts its data at risk", _check_data),
     Check("swarm.postponed", "swarm", "no restart or update is postponed", _check_postponed),
     Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),

@@ -13,12 +13,14 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Problem, SpecError, UsageError
 from nodeagent.core.file_limits import STACK_FILE
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.stack_files import FILE_SECTIONS, StackFiles
+from nodeagent.laptop.deploy.stack_files import FILE_SECTIONS, StackFiles, Text
+from nodeagent.laptop.deploy.volume_plan import Additions
 from nodeagent.machine.docker.cli import DockerCli, DockerRefuses
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
 from nodeagent.shared import data_risks
 from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, SharedStorage
+from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 from nodeagent.spec import document
 
 MAX_NAME_LENGTH = 63  # of a service, with its stack's name
@@ -51,10 +53,16 @@ class Stack:
     def key_of(self, service: SwarmService) -> str:
         return service.name.removeprefix(f"{self.name}_")
 
-    def add_constraint(self, service: SwarmService, constraint: str) -> None:
+    def add_to_spec(self, service: SwarmService, additions: Additions) -> None:
+        """Edit the copy of the last file that has the service."""
         entry = self.files.entry("services", self.key_of(service))
-        placement = entry.setdefault("deploy", {}).setdefault("placement", {})
-        placement.setdefault("constraints", []).append(constraint)
+        if additions.partners:
+            add_label(_section_in(entry, "deploy"), PARTNERS_LABEL, ",".join(additions.partners))
+        if additions.pins or additions.has_limit:
+            placement = _section_in(_section_in(entry, "deploy"), "placement")
+            placement.setdefault("constraints", []).extend(additions.pins)
+            if additions.has_limit:
+                placement["max_replicas_per_node"] = Text.plain("1")
 
     def two_writers(self, shared: SharedStorage) -> Iterator[Problem]:
         for service in self.services.values():
@@ -127,6 +135,7 @@ class Stack:
     def _mount(self, entry: JsonObject) -> JsonObject:
         source = entry.get("source", "")
         mount = {"Type": entry["type"], "Source": source, "ReadOnly": entry.get("read_only")}
+        mount["Target"] = entry.get("target")
         if entry["type"] != "volume" or not source:
             return mount
         volume = self._section("volumes").get(source, {})
@@ -135,6 +144,22 @@ class Stack:
             "Source": volume.get("name") or f"{self.name}_{source}",
             "VolumeOptions": {"Labels": volume.get("labels"), "DriverConfig": driver},
         }
+
+
+def add_label(entry: dict[str, Any], name: str, value: str) -> None:
+    """Add to the `labels` of an entry in a file, which may be a list or a mapping."""
+    if isinstance(entry.get("labels"), list):
+        entry["labels"].append(f"{name}={value}")
+    else:
+        _section_in(entry, "labels")[name] = value
+
+
+def _section_in(entry: dict[str, Any], key: str) -> dict[str, Any]:
+    """Return the mapping at a key, after creating it if the key is missing or empty."""
+    if not isinstance(entry.get(key), dict):
+        entry[key] = {}
+    section: dict[str, Any] = entry[key]
+    return section
 
 
 def read_stack(files: StackFiles, name: str | None, docker: DockerCli) -> Stack:

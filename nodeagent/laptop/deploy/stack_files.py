@@ -45,6 +45,12 @@ class Text(str):
     written = ""  # before the expansion
     is_plain = False  # it has no quotes, so it may be a number or a boolean
 
+    @classmethod
+    def plain(cls, value: str) -> Text:
+        text = cls(value)
+        text.is_plain = True
+        return text
+
     def problem(self, subject: str, message: str, hint: str = "") -> Problem:
         return Problem(self.file, self.line, subject, message, hint)
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import on_node
-from nodeagent.laptop.deploy.stack import Stack
+from nodeagent.laptop.deploy.stack import Stack, add_label
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
 
@@ -28,11 +28,13 @@ class StoredFiles:
     configs: Mapping[str, Mapping[str, str]]
     secrets: Mapping[str, Mapping[str, str]]
 
-    def versions_of(self, stack: str) -> Iterator[Version]:
+    def versions_of(self, stack: str) -> list[Version]:
+        found = []
         for kind, objects in (("config", self.configs), ("secret", self.secrets)):
             for name, labels in objects.items():
                 if labels.get(STACK_LABEL) == stack and VERSION_LABEL in labels:
-                    yield kind, name
+                    found.append((kind, name))
+        return found
 
 
 def name_versions(stack: Stack, stored: StoredFiles) -> list[Version]:
@@ -49,10 +51,7 @@ def name_versions(stack: Stack, stored: StoredFiles) -> list[Version]:
         message = f"{base}\0{merged.get('template_driver', '')}\0".encode() + content
         digest = hmac.new(stored.key.encode(), message, "sha256").hexdigest()[:DIGEST_LENGTH]
         entry["name"] = f"{base[: MAX_NAME_LENGTH - DIGEST_LENGTH - 1]}-{digest}"
-        if isinstance(entry.setdefault("labels", {}), list):
-            entry["labels"].append(f"{VERSION_LABEL}={base}")
-        else:
-            entry["labels"][VERSION_LABEL] = base
+        add_label(entry, VERSION_LABEL, base)
         versions.append((section[:-1], entry["name"]))
     return versions
 

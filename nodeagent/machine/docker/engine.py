@@ -48,6 +48,7 @@ from nodeagent.machine.network.api_errors import (
 from nodeagent.machine.polling import attempts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
+from nodeagent.machine.volumes.listings import ListedContainer
 
 if TYPE_CHECKING:
     from nodeagent.machine.docker.sdk import EngineClient
@@ -186,6 +187,11 @@ class DockerDaemon:
     def volumes(self) -> tuple[JsonObject, ...]:
         with self._call("list the volumes of") as client:
             return tuple(client.volumes()["Volumes"] or ())
+
+    def listed_containers(self, timeout_s: float = TIMEOUT_S) -> list[ListedContainer]:
+        with self._call("list the containers of", timeout_s) as client:
+            listed = map(ListedContainer, client.containers(all=True))
+            return sorted(listed, key=lambda container: container.created_at)
 
     def has_tasks(self) -> bool:
         filters = {"label": ["com.docker.swarm.task.id"]}

@@ -31,6 +31,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.volumes.listings import ListedContainer
 
 # -- Engines
 
@@ -87,6 +88,9 @@ class SwarmEngine(Protocol):
 
     def volumes(self) -> tuple[JsonObject, ...]:
         """Return the entries of `GET /volumes`. Their options may contain passwords."""
+
+    def listed_containers(self) -> list[ListedContainer]:
+        """Return all containers, the oldest first."""
 
     def has_tasks(self) -> bool:
         """Whether a container of any service of the Swarm runs here."""

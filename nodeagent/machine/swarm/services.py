@@ -187,6 +187,7 @@ class SwarmService(JsonView):
 
     id = text("ID")
     version = number("Version.Index")  # an update is rejected if the service has changed since
+    created_at = attribute("CreatedAt", read_time)
     updated_at = attribute("UpdatedAt", read_time)
     spec = mapping("Spec")
     name = text("Spec.Name")

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_records import JsonView, flag, mapping, number, text, views
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
 from nodeagent.machine.network.api_errors import ApiError
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.services import Mount
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 
 MAX_OUTPUT_BYTES = 1 << 16  # a dump command that prints more is printing the dump itself
 _FRAME_HEADER_BYTES = 8
@@ -28,78 +27,6 @@ case $1 in *[!\\|]\\|[!\\|]*)
     exit 1
 esac
 """
-_ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
-
-
-class Volume(JsonView):
-    """One entry of `GET /volumes`."""
-
-    name = text("Name")
-    driver = text("Driver")
-    labels = mapping("Labels")
-    options = mapping("Options")
-    _mount_point = text("Mountpoint")
-
-    @property
-    def is_bind(self) -> bool:
-        return bool({"bind", "rbind"} & set(str(self.options.get("o")).split(",")))
-
-    @property
-    def is_device(self) -> bool:
-        """Whether its data is in its directory only while Docker has mounted it there."""
-        return "device" in self.options and not self.is_bind
-
-    @property
-    def path(self) -> Path:
-        return Path(self.options.get("device", "") if self.is_bind else self._mount_point)
-
-
-class MountPoint(JsonView):
-    """A mount of a container, with the templates of its service's spec filled in."""
-
-    kind = text("Type")
-    is_writable = flag("RW")
-    _volume = text("Name")
-    _path = text("Source")
-
-    @property
-    def source(self) -> str:
-        """A volume's name or a path on the node, as in a spec; "" for a volume without a name."""
-        if self.kind != "volume":
-            return self._path
-        return "" if _ANONYMOUS_VOLUME.fullmatch(self._volume) else self._volume
-
-
-class ListedContainer(JsonView):
-    """One entry of `GET /containers/json`."""
-
-    id = text("Id")
-    state = text("State")  # running | paused | exited | …
-    created_at = number("Created")
-    labels = mapping("Labels")
-    mounts = views("Mounts", MountPoint)
-
-    @property
-    def service(self) -> str:
-        """The name of the service whose task it is; "" for any other container."""
-        return str(self.labels.get("com.docker.swarm.service.name", ""))
-
-    def as_service(self, labels: Mapping[str, str], volumes: Mapping[str, Volume]) -> SwarmService:
-        """Build a service from these labels and this container's mounts, for use on workers."""
-        mounts = []
-        for mount in self.mounts:
-            volume = volumes.get(mount.source, Volume())
-            driver = {"Name": volume.driver, "Options": volume.options}
-            mounts.append(
-                {
-                    "Type": mount.kind,
-                    "Source": mount.source,
-                    "ReadOnly": not mount.is_writable,
-                    "VolumeOptions": {"Labels": volume.labels, "DriverConfig": driver},
-                }
-            )
-        template = {"ContainerSpec": {"Mounts": mounts}}
-        return SwarmService.with_spec({"Labels": dict(labels), "TaskTemplate": template})
 
 
 class VolumeEngine(DockerDaemon):
@@ -125,10 +52,7 @@ class VolumeEngine(DockerDaemon):
             client.remove_volume(name)
 
     def containers(self) -> list[ListedContainer]:
-        """Return all containers, the oldest first."""
-        with self._call("list the containers of", JOIN_TIMEOUT_S) as client:
-            listed = map(ListedContainer, client.containers(all=True))
-            return sorted(listed, key=lambda container: container.created_at)
+        return self.listed_containers(JOIN_TIMEOUT_S)
 
     def pause(self, container_ids: Iterable[str]) -> None:
         for container_id in container_ids:

@@ -18,12 +18,18 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.records.backup_records import MissingVolume
-from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import (
+    LOCATION_PREFIX,
+    RepositoryRecord,
+    VolumeRestore,
+    WantedVolume,
+)
 from nodeagent.shared.volumes.mounts import (
     DISPOSABLE_LABEL,
     NOTHING_SHARED,
     SharedStorage,
     local_mounts,
+    tasks_per_node,
 )
 
 if TYPE_CHECKING:
@@ -57,15 +63,27 @@ def is_source_of(source: str, name: str) -> bool:
     return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
 
 
+def is_pinned(service: SwarmService) -> bool:
+    """Whether one of a service's constraints refers to the label of a volume."""
+    prefix = f"node.labels.{LOCATION_PREFIX}"
+    return any(each.strip().startswith(prefix) for each in service.template.constraints)
+
+
 def is_single(service: SwarmService) -> bool:
-    """Whether a service has at most one task, and therefore its data on one node at a time."""
-    return not service.is_global and service.replicas <= 1
+    """Whether a service has its data on one node at a time: it has one task, or shares a pin."""
+    shares_pin = is_pinned(service) and not tasks_per_node(service)
+    return not service.is_global and (service.replicas <= 1 or shares_pin)
+
+
+def named_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
+    """Return the volumes whose location can be recorded: those without a template in their name."""
+    sources = [mount.source.rstrip("/") for mount in backed_up_mounts(service, shared)]
+    return [name for name in dict.fromkeys(sources) if "{{" not in name]
 
 
 def single_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
-    """Return the volumes of a service with one task, except those with a template in their name."""
-    sources = [mount.source.rstrip("/") for mount in backed_up_mounts(service, shared)]
-    return [name for name in dict.fromkeys(sources) if is_single(service) and "{{" not in name]
+    """Return the named volumes of a service that has its data on one node."""
+    return named_volumes(service, shared) if is_single(service) else []
 
 
 def mounts(service: SwarmService, volume: str) -> bool:

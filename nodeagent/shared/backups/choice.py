@@ -216,6 +216,13 @@ def directory_of(backup: VolumeBackup) -> tuple[str, str, str]:
     return backup.volume, backup.node if backup.created else backup.repository, backup.created
 
 
+def is_created_after(backup: VolumeBackup, created: str) -> bool:
+    """Whether a snapshot is of a later volume than the one with this identity."""
+    with contextlib.suppress(ValueError):
+        return float(backup.created) > float(created)
+    return False
+
+
 def is_much_smaller(backup: VolumeBackup, earlier: VolumeBackup) -> bool:
     return 0 <= backup.size < MUCH_SMALLER * earlier.size
 

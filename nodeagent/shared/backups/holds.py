@@ -6,7 +6,7 @@ run meanwhile.
 
 from __future__ import annotations
 
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
 
 LABEL_PREFIX = "nodeagent.volumes."  # followed by the service's name
 LABEL_VALUE = "restored"
@@ -18,3 +18,9 @@ def constraint(service: str) -> str:
 
 def is_held(service: SwarmService) -> bool:
     return constraint(service.name) in service.template.constraints
+
+
+def without_hold(service: SwarmService) -> SwarmService:
+    """Return a service with only the spec that it has once its volumes are in place."""
+    others = [each for each in service.template.constraints if each != constraint(service.name)]
+    return SwarmService.with_spec(with_constraints(service, others))

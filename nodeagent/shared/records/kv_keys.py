@@ -149,6 +149,11 @@ class KvKeys:
         return f"{self.prefix}worker/volumes"
 
     @property
+    def unidentified_volumes(self) -> str:
+        """A digest that changes when a task uses a volume without an identity, to wake its node."""
+        return f"{self.prefix}worker/unidentified-volumes"
+
+    @property
     def awaited_volumes(self) -> str:
         """The volumes that await a restore, so that no container may mount them empty."""
         return f"{self.prefix}worker/awaited-volumes"
@@ -225,7 +230,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}volumes"
 
     def local_volumes(self, node: str) -> str:
-        """The names of the volumes that this node has."""
+        """The volumes that this node has, and the plain containers that write to them."""
         return f"{self.node_prefix(node)}local-volumes"
 
     def volume_grant(self, node: str) -> str:

@@ -70,6 +70,9 @@ class Location:
     machine_id: str = ""  # its node id in Consul, which stays if it joins the Swarm again
     repository: str = ""
     was_reported: bool = False  # the node has had the volume; the owner can label it before that
+    identity: str = ""  # of that copy, once the node has reported it: see `VolumeIdentity`
+    service_ids: tuple[str, ...] = ()  # of the services that have last used that copy
+    is_deleted: bool = False  # that copy has disappeared while one of these services existed
 
 
 @frozen_dataclass
@@ -78,13 +81,36 @@ class LocationHistory:
 
     volumes: Mapping[str, Location]  # the last node that has had each volume's label
     restore_ids: tuple[str, ...]  # the restores that the labels already reflect
+    per_node: tuple[str, ...] = ()  # the volumes that replicas have used on several nodes
+
+
+@frozen_dataclass
+class VolumeIdentity:
+    """Distinguishes a volume from a later one with the same name: volume_backups/identity.py."""
+
+    created: str  # as in `VolumeBackup`; "" if the node cannot read it
+    is_restored: bool = False
+    service_ids: tuple[str, ...] = ()  # of the containers that mount it, even stopped ones
+
+
+@frozen_dataclass
+class PlainContainer:
+    """A container that is not a task of the Swarm, and that writes to volumes or bind mounts."""
+
+    name: str
+    sources: tuple[str, ...]
+    project: str = ""  # of Compose
 
 
 @frozen_dataclass
 class LocalVolumes:
-    """The value of `KvKeys.local_volumes`."""
+    """The value of `KvKeys.local_volumes`. Release 0.5.0 reports only the names."""
 
     names: tuple[str, ...]
+    identities: Mapping[str, VolumeIdentity] | None = None  # of the volumes that have one
+    containers: tuple[PlainContainer, ...] = ()
+    # The directories of the volumes that are bind mounts, by the volume's name.
+    devices: Mapping[str, str] = field(default_factory=dict)
 
 
 @frozen_dataclass
@@ -409,6 +435,8 @@ class Grant:
     restores: tuple[GrantedRestore, ...] = ()
     saves: tuple[GrantedSave, ...] = ()
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
+    # The identities of the volumes that were deleted by mistake, whose backups must not expire.
+    deleted: Mapping[str, str] = field(default_factory=dict)
 
 
 @frozen_dataclass

@@ -37,14 +37,15 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmTask
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups import backup_volumes, status_message
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
-from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, notices_in
+from nodeagent.shared.volumes.mounts import has_data
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
 # With `stale`, any server answers from its own data, even without a leader.
@@ -60,7 +61,10 @@ CRITICAL_CHECKS_URL = f"{CONSUL_API}/health/state/critical?stale"
 NODES_URL = f"unix:{paths.ENGINE_SOCKET}:/nodes"
 _WANTED = quote('{"desired-state":["running"]}')
 TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks?filters={_WANTED}"
+ALL_TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks"
+SWARM_SERVICES_URL = f"unix:{paths.ENGINE_SOCKET}:/services"
 TIMEOUT_S = 1.0  # for each request
+DATA_TIMEOUT_S = 2.0  # for the two long lists that the faults of the data need
 MAX_CHARACTERS = 20  # of a role, a version and a build
 MAX_REPORT_LENGTH = 4096  # Consul truncates a TTL check's output to this, but not other output
 # What Consul puts before the output of a check whose last report is too old.
@@ -87,6 +91,7 @@ def read(probes: Probes) -> JsonObject:
     services: list[JsonObject] = []
     swarm = None
     consul_leader = ""
+    manager_view = ManagerView()
     try:
         members, has_leader = _get_from_consul(probes, MEMBERS_URL)
         gossip, _ = _get_from_consul(probes, GOSSIP_URL)
@@ -116,20 +121,55 @@ def read(probes: Probes) -> JsonObject:
         "backups": one_line_each(_backup_summary(probes)),
         "encryption": encryption_records.read_phase(probes),
         "heartbeat": one_line_each(_heartbeat(probes)),
+        "data_faults": one_line_each(_data_faults(probes)) if manager_view.leader else None,
         "maintenance": one_line_each(_maintenance(probes)) if consul_leader else None,
     }
+
+
+def _keys_and_token(probes: Probes) -> tuple[KvKeys, dict[str, str]]:
+    """Return the cluster's keys, and the header with this node's token, which needs root."""
+    cluster = json_text.parse(probes.read(str(paths.IDENTITY)) or "")["cluster"]
+    token = json_text.parse(probes.read(str(paths.CONSUL_TOKENS)) or "{}").get("token", "")
+    return keys_of(cluster), {"X-Consul-Token": token}
+
+
+def _data_faults(probes: Probes) -> list[JsonObject] | None:
+    """On a manager, return all faults of the data; None if they cannot be determined."""
+    try:
+        services = [SwarmService(each) for each in _list(probes, SWARM_SERVICES_URL, TIMEOUT_S)]
+        if not any(map(has_data, services)):
+            return []
+        tasks = [SwarmTask(each) for each in _list(probes, ALL_TASKS_URL, DATA_TIMEOUT_S)]
+        nodes = [SwarmNode.from_api(each) for each in _list(probes, NODES_URL, TIMEOUT_S)]
+        keys, headers = _keys_and_token(probes)
+        answer = probes.get(f"{CONSUL_API}/kv/{keys.prefix}?recurse&stale", headers, DATA_TIMEOUT_S)
+        entries = {each["Key"]: Entry.from_api(each) for each in answer.body}
+    except (HostError, OSError, ValueError, KeyError, TypeError):
+        return None
+    from nodeagent.shared.swarm_listing import SwarmListing
+    from nodeagent.shared.volumes.locations import Locations
+    from nodeagent.shared.volumes.problems import find_problems
+
+    locations = Locations(SwarmListing(services, tasks, nodes), keys, entries)
+    return [
+        {
+            "kind": each.kind,
+            "service": each.service,
+            "volumes": list(each.volumes),
+            "sentence": each.message,
+        }
+        for each in find_problems(locations, "CLUSTER")
+        if each.is_fault
+    ]
 
 
 def _maintenance(probes: Probes) -> JsonObject | None:
     """Return who holds the maintenance lock; None if it is free, or this user cannot read it."""
     try:
-        cluster = json_text.parse(probes.read(str(paths.IDENTITY)) or "")["cluster"]
-        token = json_text.parse(probes.read(str(paths.CONSUL_TOKENS)) or "{}").get("token", "")
-        keys, entries = keys_of(cluster), {}
+        keys, headers = _keys_and_token(probes)
+        entries = {}
         for key in (keys.restart_lock, keys.update_slot):
-            answer = probes.get(
-                f"{CONSUL_API}/kv/{key}?stale", {"X-Consul-Token": token}, TIMEOUT_S
-            )
+            answer = probes.get(f"{CONSUL_API}/kv/{key}?stale", headers, TIMEOUT_S)
             if answer.status == 200:
                 entries[key] = Entry.from_api(answer.body[0])
     except (HostError, OSError, ValueError, KeyError, TypeError):
@@ -412,6 +452,7 @@ def format_table(
     read_on: str = "",
     services_command: str = "nodeagent services",
     recover_command: str = "nodeagent recover CLUSTER",
+    diagnose_command: str = "sudo nodeagent diagnose",
 ) -> str:
     """Format the result of `read` for a terminal `columns` wide: a row per node, then a summary.
 
@@ -430,6 +471,7 @@ def format_table(
     paragraphs = (
         _node_rows(nodes, columns),
         summary,
+        _data_fault_lines(cluster.get("data_faults") or (), diagnose_command, columns),
         _labelled_lines(facts, columns),
     )
     return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"
@@ -513,6 +555,15 @@ def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:
     for message, names in names_by_message.items():
         note = wrap_paragraph(f"{', '.join(names)}: {message}", columns - 2)
         lines += [f"  {line}" for line in note]
+    return lines
+
+
+def _data_fault_lines(faults: Sequence[JsonObject], command: str, columns: int) -> list[str]:
+    if not faults:
+        return []
+    lines = wrap_paragraph(f"Data is at risk; for the fix, run: {command}", columns)
+    for fault in faults:
+        lines += [f"  {line}" for line in wrap_paragraph(fault["sentence"], columns - 2)]
     return lines
 
 

@@ -2,7 +2,10 @@
 
 - mounts.py says which mounts have data on a single node.
 - pins.py has the constraint that keeps a service with its volume.
-- locations.py knows which node has the live copy of each volume.
-- problems.py finds what contradicts that record, and how to fix it.
+- node_report.py builds what a node reports on its volumes and plain containers.
+- locations.py reads these reports, and the records of where each volume is.
+- writers.py decides which services and containers may write to the same volume.
+- judge.py combines all this into the facts about each volume, now and after a change.
+- problems.py turns these facts into messages, with the commands that fix them.
 - locks.py lets one command at a time change a volume or a stack.
 """

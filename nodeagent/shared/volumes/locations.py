@@ -1,17 +1,16 @@
-"""Determines which node has the live copy of each volume, and finds what contradicts that record.
+"""The records of where each volume is, and what the nodes report about their volumes.
 
-The record is a label on that node in the Swarm (`location_label`). It exists for the volumes of
-services with a single task. If several nodes have the label, the owner has deliberately given each
-its own copy. A label disappears with its node, so the servers also keep a `LocationHistory` in
-Consul.
+The record is a label on the volume's node in the Swarm (`location_label`). If several nodes have
+the label, the owner has deliberately given each its own copy. A label disappears with its node, and
+has no room for the volume's identity, so the servers also keep a `LocationHistory` in Consul.
 
-The step `locations` writes both. All code that needs to know where data is asks `Locations`. This
-module has no side effects.
+The step `locations` writes both, and judge.py draws the conclusions. This module has no side
+effects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from nodeagent.core import json_records
@@ -21,9 +20,9 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import (
     backed_up_mounts,
-    is_single,
+    is_pinned,
     is_source_of,
-    single_volumes,
+    named_volumes,
 )
 from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
@@ -32,12 +31,13 @@ from nodeagent.shared.records.volume_records import (
     Location,
     LocationHistory,
     RepositoryRecord,
+    VolumeIdentity,
     VolumeRestore,
     location_label,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
-from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, tasks_per_node, writes_to
 
 
 @frozen_dataclass
@@ -87,18 +87,78 @@ class Locations:
     def is_recorded(self, volume: str) -> bool:
         return bool(self.nodes_of(volume) or self.location_of(volume))
 
-    def volumes_of(self, service: SwarmService) -> list[str]:
-        """Return the volumes of a service that have one live copy in the cluster."""
-        return single_volumes(service, self.shared)
+    def is_deleted(self, volume: str) -> bool:
+        """Whether the live copy was deleted by mistake, even if an empty one has replaced it.
+
+        It was deleted on purpose if the services that used it had been removed before.
+        """
+        location = self.location_of(volume)
+        node = self.node_at(location) if location else None
+        if location is None or node is None or not location.identity:
+            return False
+        if self.is_being_restored(volume) or self.is_lost(location):
+            return False
+        identities = self.identities_on(node)
+        if identities is None:
+            return location.is_deleted
+        present = identities.get(volume)
+        if present and (present.created in ("", location.identity) or present.is_restored):
+            return False
+        if not location.service_ids:  # it was restored, and no task has run on it since
+            return location.is_deleted or volume in self.mounted_by
+        services = [each for each in self.swarm.services if each.id in location.service_ids]
+        return location.is_deleted or any(volume in named_volumes(each) for each in services)
+
+    @cached_property
+    def deleted_volumes(self) -> dict[str, Location]:
+        """The records of the volumes that were deleted by mistake, with their former identities."""
+        recorded = self.history.volumes
+        return {volume: recorded[volume] for volume in filter(self.is_deleted, recorded)}
+
+    # -- Services
+
+    @cached_property
+    def mounted_by(self) -> dict[str, list[SwarmService]]:
+        """All services that mount a volume, whatever their mode and number of replicas."""
+        services: dict[str, list[SwarmService]] = {}
+        for service in sorted(self.swarm.services, key=lambda each: each.name):
+            for volume in named_volumes(service, self.shared):
+                services.setdefault(volume, []).append(service)
+        return services
 
     @cached_property
     def users(self) -> dict[str, list[SwarmService]]:
-        """The services with one task, by the volumes that they mount."""
+        """The services that need the live copy of a volume, by that volume."""
         users: dict[str, list[SwarmService]] = {}
         for service in sorted(self.swarm.services, key=lambda each: each.name):
             for volume in self.volumes_of(service):
                 users.setdefault(volume, []).append(service)
         return users
+
+    def volumes_of(self, service: SwarmService) -> list[str]:
+        """Return the volumes of which a service needs the one live copy."""
+        if _wants_copy_per_node(service):
+            return []
+        volumes = named_volumes(service, self.shared)
+        if service.replicas == 1 or is_pinned(service):
+            return volumes
+        return [
+            volume
+            for volume in volumes
+            if len(self.nodes_of(volume)) == 1 or not self.is_per_node(volume)
+        ]
+
+    def is_per_node(self, volume: str) -> bool:
+        """Whether replicas have used a volume on several nodes, so that each copy has its own data.
+
+        That lasts when they are scaled down or removed, until a service is pinned to one copy.
+        """
+        services = self.mounted_by.get(volume, [])
+        for service in _writers_or_all(services, volume):
+            node_ids = {task.node_id for task in self.swarm.assigned_tasks(service)}
+            if _wants_copy_per_node(service) or (service.replicas > 1 and len(node_ids) > 1):
+                return True
+        return volume in self.history.per_node and not any(map(is_pinned, services))
 
     @cached_property
     def volumes(self) -> list[str]:
@@ -110,7 +170,12 @@ class Locations:
             if each.startswith(LOCATION_PREFIX)
         }
         named = {name for name in named if not name.startswith("_")}
-        return sorted({*self.users, *self.history.volumes, *named})
+        replicated = [
+            volume
+            for volume, services in self.mounted_by.items()
+            if not all(service.is_global for service in services)
+        ]
+        return sorted({*replicated, *self.history.volumes, *self.history.per_node, *named})
 
     @cached_property
     def history(self) -> LocationHistory:
@@ -140,12 +205,21 @@ class Locations:
 
     def reported_volumes(self, node: SwarmNode) -> Sequence[str] | None:
         """Return the volumes that a node has; None if it has not reported, or is not ready."""
-        reported = self._reports.get(node.name)
-        return reported.names if reported and node.state == "ready" else None
+        report = self.report_of(node)
+        return report.names if report else None
+
+    def identities_on(self, node: SwarmNode) -> Mapping[str, VolumeIdentity] | None:
+        """Return the identities of a node's volumes; None if they are not known."""
+        report = self.report_of(node)
+        return report.identities if report else None
+
+    def report_of(self, node: SwarmNode) -> LocalVolumes | None:
+        return self._reports.get(node.name) if node.state == "ready" else None
 
     def strays_of(self, volume: str) -> list[SwarmNode]:
         """Return the nodes on which a copy of this volume would be a stray."""
-        if any(is_source_of(source, volume) for source in self._sources_per_node):
+        is_of_each_node = any(is_source_of(source, volume) for source in self._sources_per_node)
+        if is_of_each_node or self.is_per_node(volume):
             return []
         if not self.is_recorded(volume) or self.is_being_restored(volume):
             return []
@@ -157,11 +231,12 @@ class Locations:
         There are none until a task has used it. A copy on another node makes that ambiguous,
         unless the constraints allow only the node on which the services run.
         """
-        users = [each for each in self.users.get(volume, ()) if not self.wrong_nodes(each)]
+        users = _writers_or_all(self.users.get(volume, []), volume)
+        users = [each for each in users if not self.wrong_nodes(each)]
         tasks = [task for user in users for task in self.swarm.all_tasks_of(user) if _has_run(task)]
         tasks = [task for task in tasks if volume in _sources(task)]
         running_on = {task.node_id for task in tasks if task.is_running}
-        if len(running_on) == 1 and all(self._allowed_ids(user) == running_on for user in users):
+        if len(running_on) == 1 and all(self.allowed_ids(user) == running_on for user in users):
             return [node for node in self.swarm.nodes if node.id in running_on]
         used_on = {task.node_id for task in tasks}
         return [
@@ -172,13 +247,6 @@ class Locations:
 
     def nodes_with_copy(self, volume: str) -> list[SwarmNode]:
         return [node for node in self.swarm.nodes if self._has_copy(node, volume)]
-
-    def was_never_created(self, volume: str) -> bool:
-        """Whether a volume has a record, but no node has or has had the volume itself."""
-        location = self.location_of(volume)
-        node = self.node_at(location) if location and not location.was_reported else None
-        is_known = node is not None and self.reported_volumes(node) is not None
-        return is_known and not volume.startswith("/") and not self.nodes_with_copy(volume)
 
     def wrong_nodes(self, service: SwarmService) -> dict[str, SwarmNode]:
         """Return the nodes on which a service uses a copy that is not the live one, by volume.
@@ -212,14 +280,15 @@ class Locations:
         reported, is_replaced = self._reports.get(node.name), self.is_lost(Location("", node.id))
         return reported is not None and volume in reported.names and not is_replaced
 
-    def _allowed_ids(self, service: SwarmService) -> set[str]:
+    def allowed_ids(self, service: SwarmService) -> set[str]:
+        """Return the nodes that the owner's constraints allow, even those that are down."""
         return {node.id for node in self.swarm.nodes if not pins.unmet_constraints(service, node)}
 
     @cached_property
     def _sources_per_node(self) -> set[str]:
-        """The mounts of global services and of replicas, which have a copy on each node."""
-        services = [each for each in self.swarm.services if not is_single(each)]
-        return {m.source for each in services for m in backed_up_mounts(each)}
+        """The mounts of the services whose specs ask for a copy on each node, even readers."""
+        services = filter(_wants_copy_per_node, self.swarm.services)
+        return {mount.source for each in services for mount in backed_up_mounts(each)}
 
     @cached_property
     def _reports(self) -> dict[str, LocalVolumes | None]:
@@ -234,6 +303,17 @@ class Locations:
             json_records.parse(SharedStorage, self.entries.get(k, ABSENT).value) for k in keys
         ]
         return SharedStorage.union([each or NOTHING_SHARED for each in parsed])
+
+
+def _wants_copy_per_node(service: SwarmService) -> bool:
+    """Whether a service's spec spreads its tasks over nodes that each have their own volume."""
+    is_spread = service.replicas > 1 and tasks_per_node(service) > 0
+    return service.is_global or (is_spread and not is_pinned(service))
+
+
+def _writers_or_all(services: Sequence[SwarmService], volume: str) -> Sequence[SwarmService]:
+    """Return the services that show where a volume's data is: its writers, if it has any."""
+    return [service for service in services if writes_to(service, volume)] or services
 
 
 def _has_run(task: SwarmTask) -> bool:

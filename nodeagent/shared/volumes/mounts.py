@@ -69,9 +69,38 @@ def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) 
     return [mount for mount in service.template.mounts if _has_local_data(mount, shared)]
 
 
+def shared_mounts(service: SwarmService, shared: SharedStorage) -> list[Mount]:
+    """Return the named volumes and bind mounts whose data is on shared storage."""
+    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
+        return []
+    return [mount for mount in service.template.mounts if _has_shared_data(mount, shared)]
+
+
+def has_data(service: SwarmService) -> bool:
+    """Whether a service has any mount that the rules for volumes apply to, as its spec shows."""
+    return bool(local_mounts(service) or shared_mounts(service, NOTHING_SHARED))
+
+
+def writes_to(service: SwarmService, source: str) -> bool:
+    mounts = [mount for mount in service.template.mounts if not mount.is_read_only]
+    return any(mount.source.rstrip("/") == source for mount in mounts)
+
+
 def is_concurrent(service: SwarmService) -> bool:
     labels = {**service.template.labels, **service.labels}
     return str(labels.get(CONCURRENT_LABEL)).lower() == "true"
+
+
+def tasks_per_node(service: SwarmService) -> int:
+    """Return how many of a service's tasks one node can run; 0 if there is no limit."""
+    has_host_port = any(port.mode == "host" and port.published for port in service.ports)
+    return 1 if has_host_port else service.template.max_replicas_per_node
+
+
+def device_of(options: Mapping[str, str]) -> str:
+    """Return the directory of a volume whose driver options make it a bind mount; else ""."""
+    is_bind = {"bind", "rbind"} & set(str(options.get("o")).split(","))
+    return str(options.get("device", "")) if is_bind else ""
 
 
 def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
@@ -85,14 +114,24 @@ def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
     return mount.kind == "volume" and is_local
 
 
+def _has_shared_data(mount: Mount, shared: SharedStorage) -> bool:
+    if mount.kind == "bind":
+        return any(map(PurePosixPath(mount.source).is_relative_to, shared.paths))
+    is_in_memory = mount.driver_options.get("type") == "tmpfs"
+    is_system_path = not _is_local_path(device_of(mount.driver_options), ())
+    if not mount.source or _is_disposable(mount.volume_labels) or is_in_memory or is_system_path:
+        return False
+    return mount.kind == "volume" and not _has_local_data(mount, shared)
+
+
 def _is_local_volume(
     driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
 ) -> bool:
     """Whether a volume is local. Plugins count as shared, except those like `local-persist`."""
     if "local" not in (driver or "local"):
         return False
-    if {"bind", "rbind"} & set(options.get("o", "").split(",")):
-        return _is_local_path(options.get("device", ""), shared_paths)
+    if device := device_of(options):
+        return _is_local_path(device, shared_paths)
     file_system = options.get("type", "")
     return file_system != "tmpfs" and not _SHARED_FILE_SYSTEM.fullmatch(file_system)
 

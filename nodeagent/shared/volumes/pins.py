@@ -9,11 +9,12 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds
-from nodeagent.shared.backups.backup_volumes import single_volumes
+from nodeagent.shared.backups.backup_volumes import named_volumes, single_volumes
 from nodeagent.shared.records.volume_records import location_constraint
 from nodeagent.shared.volumes.mounts import is_concurrent, local_mounts
 
 MAX_CHOICES = 5  # nodes that are offered
+LIMIT_OPTION = "--replicas-max-per-node=1"
 
 
 def lacks_limit(service: SwarmService) -> bool:
@@ -22,10 +23,14 @@ def lacks_limit(service: SwarmService) -> bool:
     The pin puts all of its tasks on one node, so that scaling it up would start a second writer.
     With `start-first`, the limit would keep the new task of every update pending.
     """
-    is_writer = any(not mount.is_read_only for mount in local_mounts(service))
     has_limit = service.template.max_replicas_per_node > 0
-    is_exempt = is_concurrent(service) or service.update_order == "start-first"
-    return service.is_replicated and is_writer and not (has_limit or is_exempt)
+    return is_sole_writer(service) and not has_limit and service.update_order != "start-first"
+
+
+def is_sole_writer(service: SwarmService) -> bool:
+    """Whether a service has replicas that write to local data, and must not do so together."""
+    is_writer = any(not mount.is_read_only for mount in local_mounts(service))
+    return service.is_replicated and is_writer and not is_concurrent(service)
 
 
 def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode]) -> list[str]:
@@ -39,7 +44,7 @@ def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode])
 
 def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint]:
     """Return the owner's constraints that a node would not meet even if it had the volumes."""
-    ours = {holds.constraint(service.name), *map(location_constraint, single_volumes(service))}
+    ours = {holds.constraint(service.name), *map(location_constraint, named_volumes(service))}
     return [
         each
         for each in parse_constraints(service.template)
@@ -47,13 +52,39 @@ def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint
     ]
 
 
-def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str) -> str:
+def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str, *options: str) -> str:
     """Return the command that replaces these constraints with `pin`, which may be ""."""
     words = ["docker", "service", "update", "--detach"]
     words += [word for each in unmet for word in ("--constraint-rm", each.text)]
     if pin and pin not in service.template.constraints:
         words += ["--constraint-add", pin]
+    if pin and lacks_limit(service):
+        words.append(LIMIT_OPTION)
+    words += options
     return one_line(shlex.join([*words, service.name]))
+
+
+def one_writer_options(service: SwarmService) -> list[str]:
+    """Return the options of `docker service update` that leave a service one task on its node."""
+    options = ["--update-order=stop-first"] if service.update_order == "start-first" else []
+    return options if service.is_global else [*options, "--replicas=1", LIMIT_OPTION]
+
+
+def commands_to_gather(service: SwarmService, unmet: Iterable[Constraint], pin: str) -> list[str]:
+    """Return the commands that bring all tasks of a service to its volume, without two writers.
+
+    When it is scaled down, the Swarm may stop the task on the volume and start another one there at
+    the same time. So replicas that must not share the volume all stop first.
+    """
+    if service.replicas <= 1 or not is_sole_writer(service):
+        return [pin_command(service, unmet, pin)]
+    name = shlex.quote(service.name)
+    states = f"docker service ps --format '{{{{.CurrentState}}}}' {name}"
+    return [
+        one_line(f"docker service scale --detach {name}=0"),
+        one_line(f"while {states} | grep -qE '^(Running|Starting)'; do sleep 1; done"),
+        pin_command(service, unmet, pin, "--replicas=1"),
+    ]
 
 
 def stack_file_advice(service: str, replaced: Sequence[str], pin: str) -> str:

@@ -1,9 +1,10 @@
-"""Finds what contradicts the records of the volumes, and the commands that fix it."""
+"""Turns the facts about the volumes into problems, each with the commands that fix it."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Literal
 
 from nodeagent.core.control_characters import one_line
@@ -11,63 +12,193 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import restore_advice
-from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts
+from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts, stops
 from nodeagent.shared.records.volume_records import (
     location_constraint,
     location_label,
 )
 from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.judge import VolumeFacts, judge_volumes
 from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL
+from nodeagent.shared.volumes.writers import (
+    Conflict,
+    ContainerWriter,
+    ServiceWriter,
+    Writer,
+    is_same_stack,
+)
+
+ProblemKind = Literal[
+    "two-writers",
+    "deleted",  # the volume itself
+    "lost",  # its node
+    "wrong-copy",
+    "down",
+    "ambiguous",
+    "unused-lost",  # like `lost`, but no service needs it
+    "stray",
+]
+#: The kinds that stop the heartbeat, the most urgent first.
+FAULTS: tuple[ProblemKind, ...] = ("two-writers", "deleted", "lost", "wrong-copy")
 
 
 @frozen_dataclass
 class DataProblem:
-    """Something that contradicts the record, and what to do about it."""
+    """Something that harms a volume or contradicts its record, and what to do about it."""
 
-    kind: Literal["wrong-copy", "lost", "down", "ambiguous", "stray"]
-    service: str
+    kind: ProblemKind
+    service: str  # "" if the volume has none
     volumes: tuple[str, ...]
     message: str
     fix: Fixes = ()
     notes: tuple[str, ...] = ()
+    other_service: str = ""  # that writes to the same volume
 
     @property
     def is_fault(self) -> bool:
-        return self.kind in ("wrong-copy", "lost")
+        return self.kind in FAULTS
+
+    @property
+    def concerns_tasks(self) -> bool:
+        return self.kind not in ("stray", "unused-lost")
+
+    @property
+    def is_loss(self) -> bool:
+        return self.kind in ("deleted", "lost")
 
 
 def find_problems(locations: Locations, directory: str) -> list[DataProblem]:
-    """Return at most one problem for each service, and the stray copies; the faults come first.
+    """Return the problems of all volumes, the faults first.
 
     `directory` is the cluster directory's name, for the commands.
     """
-    found = []
+    facts = judge_volumes(locations)
+    found = two_writers(locations, facts.values(), directory)
     for service in sorted(locations.swarm.services, key=lambda each: each.name):
-        volumes = locations.volumes_of(service)
-        if not any(map(locations.is_being_restored, volumes)):
+        own = [facts[volume] for volume in locations.volumes_of(service)]
+        if own and all(each.status != "restoring" for each in own):
             problem = (
-                _without_node(locations, service, directory)
+                _deleted(locations, service, own, directory)
+                or _without_node(locations, service, own, directory)
                 or _on_wrong_copy(locations, service, directory)
                 or _ambiguous(locations, service)
             )
             found += [problem] if problem else []
     in_question = {volume for problem in found for volume in problem.volumes}
-    for volume in sorted(locations.users.keys() - in_question):
-        found += _strays(locations, volume)
-    return sorted(found, key=lambda problem: not problem.is_fault)
+    for each in facts.values():
+        if each.users and each.name not in in_question:
+            found += _strays(locations, each.name)
+        elif not each.users and each.status == "lost":
+            found += _lost_without_service(locations, each, directory)
+    return sorted(found, key=_urgency)
+
+
+def _urgency(problem: DataProblem) -> int:
+    return FAULTS.index(problem.kind) if problem.is_fault else len(FAULTS)
+
+
+# -- Two writers
+
+
+def two_writers(
+    locations: Locations, facts: Iterable[VolumeFacts], directory: str
+) -> list[DataProblem]:
+    """Return one fault for each pair of writers that run together, with all of their volumes."""
+    pairs: dict[tuple[str, str], tuple[Conflict, list[str]]] = {}
+    for volume in facts:
+        for conflict in volume.conflicts:
+            key = (str(conflict.writer), str(conflict.other))
+            pairs.setdefault(key, (conflict, []))[1].append(volume.name)
+    return [
+        _describe_conflict(locations, conflict, tuple(dict.fromkeys(volumes)), directory)
+        for _, (conflict, volumes) in sorted(pairs.items())
+    ]
+
+
+def _describe_conflict(
+    locations: Locations, conflict: Conflict, volumes: tuple[str, ...], directory: str
+) -> DataProblem:
+    writer, other = conflict.writer, conflict.other
+    nodes = sorted(node.name for node in locations.swarm.nodes if node.id in conflict.node_ids)
+    subject = f"two tasks of {writer}" if other is writer else f"{other} and {writer} both"
+    message = one_line(f"{subject} write to {_names(volumes)} on {_names(nodes[:3])}")
+    notes = [f"if that is safe, give {writer} the label {CONCURRENT_LABEL}=true"]
+    location = locations.location_of(volumes[0])
+    if location and locations.has_backup(volumes[0], location):
+        restore = restore_advice.command(directory, f"volume/{volumes[0]}", "--list")
+        notes.append(f"check the data afterwards; to see the earlier backups: {restore}")
+    other_service = other.service.name if isinstance(other, ServiceWriter) else ""
+    fix = _stop_one_writer(conflict)
+    return DataProblem(
+        "two-writers", writer.service.name, volumes, message, fix, tuple(notes), other_service
+    )
+
+
+def _stop_one_writer(conflict: Conflict) -> Fixes:
+    """Stop the writer that is most likely the mistake, in a way that can be undone."""
+    writer, other = conflict.writer, conflict.other
+    if isinstance(other, ContainerWriter):
+        return (stops(" && ".join(stop_commands(other)), place=node_place(other.node.name)),)
+    if other is writer:
+        options = [*pins.one_writer_options(writer.service), writer.service.name]
+        command = shlex.join(["docker", "service", "update", "--detach", *options])
+        return (stops(one_line(command), place=A_SERVER, updates_service=True),)
+    # Within a stack, the older service was renamed. Otherwise the newer one is the intruder.
+    [command] = stop_commands(other if is_same_stack(writer, other) else writer)
+    return (stops(command, place=A_SERVER),)
+
+
+def stop_commands(writer: Writer) -> list[str]:
+    """Return the commands that stop a writer permanently: on a container's node, or on a server."""
+    if isinstance(writer, ContainerWriter):
+        name = writer.container.name
+        commands = [["update", "--restart=no", "--", name], ["stop", "--", name]]
+    elif writer.service.is_replicated:
+        commands = [["service", "scale", "--detach", f"{writer.service.name}=0"]]
+    else:
+        commands = [["service", "rm", writer.service.name]]
+    return [one_line(shlex.join(["docker", *words])) for words in commands]
+
+
+# -- Lost volumes
+
+
+def _deleted(
+    locations: Locations, service: SwarmService, own: Sequence[VolumeFacts], directory: str
+) -> DataProblem | None:
+    deleted = [each for each in own if each.status == "deleted"]
+    if not deleted:
+        return None
+    problem = describe_deleted(locations, deleted, service.name, directory)
+    message = one_line(f"service {service.name} has lost its data: {problem.message}")
+    return replace(problem, service=service.name, message=message)
+
+
+def describe_deleted(
+    locations: Locations, deleted: Sequence[VolumeFacts], subject: str, directory: str
+) -> DataProblem:
+    """Return the fault for volumes of one node; `subject` is the argument of `restore`."""
+    volumes, node = tuple(each.name for each in deleted), deleted[0].homes[0]
+    message = f"{_names(volumes)} {'were' if volumes[1:] else 'was'} deleted on {node.name}"
+    if set(volumes).intersection(locations.reported_volumes(node) or ()):
+        message += ", and created again"
+    has_backup = any(
+        each.location and locations.has_backup(each.name, each.location) for each in deleted
+    )
+    restore = restore_advice.command(directory, subject) if has_backup else ""
+    empty = restore_advice.command(directory, subject, "--empty")
+    return _loss("deleted", "", volumes, one_line(message), restore, empty)
 
 
 def _without_node(
-    locations: Locations, service: SwarmService, directory: str
+    locations: Locations, service: SwarmService, own: Sequence[VolumeFacts], directory: str
 ) -> DataProblem | None:
     location = locations.location_of_service(service)
-    if location is None:
+    statuses, wrong = {each.status for each in own}, locations.wrong_nodes(service)
+    if location is None or not ("lost" in statuses or ("down" in statuses and not wrong)):
         return None
-    home, wrong = locations.node_at(location), locations.wrong_nodes(service)
-    is_lost = locations.is_lost(location)
-    if not is_lost and (wrong or (home and home.state != "down")):
-        return None
-    volumes = tuple(filter(locations.location_of, locations.volumes_of(service)))
+    volumes = tuple(each.name for each in own if each.location)
     nodes = locations.swarm.nodes
     targets = [node.name for node in wrong.values() if node.state == "ready"]
     targets += [*pins.suitable_nodes([service], nodes), *pins.suitable_nodes([], nodes)]
@@ -75,21 +206,48 @@ def _without_node(
     if targets and any(locations.has_backup(volume, location) for volume in volumes):
         restore = restore_advice.command(directory, service.name, "--node", targets[0])
     message = f"service {service.name} has {_names(volumes)} on {location.node}, which is"
-    if not is_lost:
-        notes = (f"if {location.node} is destroyed, restore its last backup: {restore}",)
-        return DataProblem(
-            "down", service.name, volumes, f"{message} down", (), notes * bool(restore)
+    if "lost" not in statuses:
+        notes = [f"if {location.node} is destroyed, restore its last backup: {restore}"]
+        notes = notes if restore else []
+        return DataProblem("down", service.name, volumes, f"{message} down", (), tuple(notes))
+    message += " lost"
+    if wrong and targets:
+        message += f", and runs on another copy on {targets[0]}"
+    empty = restore_advice.command(directory, service.name, "--empty")
+    return _loss("lost", service.name, volumes, message, restore, empty)
+
+
+def _lost_without_service(
+    locations: Locations, volume: VolumeFacts, directory: str
+) -> Iterator[DataProblem]:
+    """Yield a warning if the volume of a removed stack can still be restored."""
+    location, targets = volume.location, pins.suitable_nodes([], locations.swarm.nodes)
+    if location and targets and locations.has_backup(volume.name, location):
+        subject = f"volume/{volume.name}"
+        message = one_line(
+            f"{volume.name} has no service, and was on {location.node}, which is lost"
         )
-    message += " lost" + (
-        f", and runs on another copy on {targets[0]}" if wrong and targets else ""
-    )
-    empty = "to continue without that data: " + restore_advice.command(
-        directory, service.name, "--empty"
-    )
+        restore = restore_advice.command(directory, subject, "--node", targets[0])
+        empty = restore_advice.command(directory, subject, "--empty")
+        yield _loss("unused-lost", "", (volume.name,), message, restore, empty)
+
+
+def _loss(
+    kind: ProblemKind,
+    service: str,
+    volumes: tuple[str, ...],
+    message: str,
+    restore: str,
+    empty: str,
+) -> DataProblem:
+    """Return a problem with its two ways out; `restore` is "" if there is no backup."""
+    note = f"to continue without that data: {empty}"
     if not restore:
-        return DataProblem("lost", service.name, volumes, message, (), ("it has no backup", empty))
-    fix = (restarts(restore, place=LAPTOP),)
-    return DataProblem("lost", service.name, volumes, message, fix, (empty,))
+        return DataProblem(kind, service, volumes, message, (), ("it has no backup", note))
+    return DataProblem(kind, service, volumes, message, (restarts(restore, place=LAPTOP),), (note,))
+
+
+# -- Other copies
 
 
 def _on_wrong_copy(
@@ -103,37 +261,40 @@ def _on_wrong_copy(
     location = locations.location_of_service(service)
     home = locations.node_at(location) if location else None
     unmet = pins.unmet_constraints(service, home) if home else []
-    volumes = tuple(wrong or filter(locations.is_recorded, locations.volumes_of(service)))
     if not wrong and not (unmet and service.replicas and not service.is_job):
         return None
+    volumes = tuple(wrong or filter(locations.is_recorded, locations.volumes_of(service)))
     last = locations.location_of(volumes[0])
-    homes = locations.nodes_of(volumes[0])
-    live = " and ".join(node.name for node in homes) or (last.node if last else "")
+    live = _names([node.name for node in locations.nodes_of(volumes[0])])
+    live = live or (last.node if last else "")
+    stray_node = wrong.get(volumes[0])
     notes = []
-    if wrong:
-        node = wrong[volumes[0]]
-        message = f"service {name} uses a stray copy of {_names(volumes)} on {node.name}; "
+    message = f"service {name} cannot run on {live}, which has {_names(volumes)}"
+    if stray_node is not None:
+        message = f"service {name} uses a stray copy of {_names(volumes)} on {stray_node.name}; "
         message += f"its data is on {live}"
-        commands = [label_command("add", volumes, node)]
-        if len(locations.users[volumes[0]]) > 1:
-            notes.append(f"if {node.name} is meant to have a copy of its own: {commands[0]}")
-        else:
-            commands += [label_command("rm", volumes, each) for each in homes]
-            notes.append(f"to keep that copy as the live one instead: {' && '.join(commands)}")
-    else:
-        message = f"service {name} cannot run on {live}, which has {_names(volumes)}"
+        notes.append(_how_to_keep_copy(locations, service, volumes, stray_node))
     if home is None:
         return DataProblem("wrong-copy", name, volumes, message, (), tuple(notes))
     if home.state == "down":
-        restore = restore_advice.command(
-            directory, name, "--node", wrong[volumes[0]].name if wrong else "NODE"
-        )
+        target = stray_node.name if stray_node else "NODE"
+        restore = restore_advice.command(directory, name, "--node", target)
         notes.append(f"if {home.name} is destroyed, restore its last backup instead: {restore}")
     pin = location_constraint(volumes[0])
     notes.insert(0, pins.stack_file_advice(name, [each.text for each in unmet], pin))
-    command = pins.pin_command(service, unmet, pin)
-    fix = (restarts(command, place=A_SERVER, updates_service=True),)
+    commands = pins.commands_to_gather(service, unmet, pin)
+    fix = tuple(restarts(each, place=A_SERVER, updates_service=True) for each in commands)
     return DataProblem("wrong-copy", name, volumes, message, fix, tuple(notes))
+
+
+def _how_to_keep_copy(
+    locations: Locations, service: SwarmService, volumes: Sequence[str], node: SwarmNode
+) -> str:
+    add = label_command("add", volumes, node)
+    if len(locations.users[volumes[0]]) > 1 or service.replicas > 1:
+        return f"if {node.name} is meant to have a copy of its own: {add}"
+    removals = [label_command("rm", volumes, each) for each in locations.nodes_of(volumes[0])]
+    return f"to keep that copy as the live one instead: {' && '.join([add, *removals])}"
 
 
 def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | None:

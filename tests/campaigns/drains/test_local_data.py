@@ -81,7 +81,7 @@ def assert_has_its_data(server: Machine, worker: Machine) -> None:
 def test_diagnose_warns_of_local_data_before_anything_has_happened(pair: list[Machine]) -> None:
     for machine in pair:
         finding = diagnosis.finding_with(machine, "swarm.data", "shop_db has data on worker1", PIN)
-        assert f"{PIN} shop_db" in finding["fix"][0]
+        assert f"{PIN} --replicas-max-per-node=1 shop_db" in finding["fix"][0]
     print(pair[0].sh("nodeagent diagnose", check=False))
 
 
@@ -91,7 +91,7 @@ def test_local_data_stops_a_command_before_its_first_change(pair: list[Machine],
     refused = worker.run("nodeagent", verb, check=False, timeout_s=120)
     print(refused.stdout)
     assert refused.returncode == Exit.BLOCKED
-    assert f"--constraint-add {PIN} shop_db" in " ".join(refused.stdout.split())
+    assert f"-add {PIN} --replicas-max-per-node=1 shop_db" in " ".join(refused.stdout.split())
     assert verb == "leave" or "nodeagent move demo shop_db server1" in refused.stdout
     assert "keep new tasks off" not in server.journal("nodeagent")
     assert "worker1/drain" not in server.sh(

@@ -32,6 +32,8 @@ FOURTH = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
 FIFTH = "ac0f0fa5a458e283b2b29e0d70d693d20ba9a090"
 #: The sixth, the last whose agents and commands have no common maintenance lock.
 SIXTH = "f5d88bf20602c25786c32a0cab1a6eeaa33dbb47"
+#: The seventh, the first with `deploy`, `move` and volumes' locations. Volumes have no identity.
+SEVENTH = "33563484cff10e6b578959ddf9894f7c1fddb8ab"
 THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """

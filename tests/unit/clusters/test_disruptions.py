@@ -109,7 +109,7 @@ def test_a_node_with_data_leaves_only_by_force(node: str, how: str) -> None:
             shop.orchestrator.tick(list(shop["server11"].engine.swarm_nodes()))
         return result.message
 
-    assert f"--constraint-add node.hostname=={node} db" in leave(is_forced=False)
+    assert f"node.hostname=={node} --replicas-max-per-node=1 db" in leave(is_forced=False)
     assert shop.task_nodes("db") == [node]
     assert leave(is_forced=True) == "ready"
 

@@ -26,7 +26,7 @@ from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
-from nodeagent.laptop.deploy import versions
+from nodeagent.laptop.deploy import target, versions
 from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.machine.docker.cli import DockerCli
@@ -111,6 +111,9 @@ def with_a_stack(monkeypatch):
     def read_more(node, script, arguments):
         if script == versions.SCRIPT:
             return json.dumps({"key": "k", "configs": {}, "secrets": {}})
+        if script == target.VOLUMES_SCRIPT:
+            lists = dict.fromkeys(("volumes", "containers", "blocked"), ())
+            return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
         return read(node, script, arguments)
 
     def change_more(node, script, arguments, stdin):

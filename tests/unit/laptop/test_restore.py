@@ -95,7 +95,7 @@ def test_a_constraint_on_a_lost_machine_ends_with_its_fix(site: Site) -> None:
     said, exit_code = restore(site)
     assert exit_code == Exit.BLOCKED
     assert site.cluster.waited_s < 15
-    *_, removed, _, added, name = shlex.split(said.splitlines()[-1])
+    *_, removed, _, added, _limit, name = shlex.split(said.splitlines()[-1])
     assert (removed, name) == ("node.hostname==birch", "db")
     site.cluster.services = [database(added)]
     assert restore(site)[1] == Exit.OK

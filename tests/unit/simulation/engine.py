@@ -25,6 +25,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.volumes.listings import ListedContainer
 from nodeagent.spec import daemon_json
 from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.swarm import Swarm
@@ -475,6 +476,10 @@ class FakeEngine:
     def volumes(self) -> tuple[JsonObject, ...]:
         self._require_running()
         return self.volume_entries
+
+    def listed_containers(self) -> list[ListedContainer]:
+        self._require_running()
+        return []
 
     def has_tasks(self) -> bool:
         self._require_running()

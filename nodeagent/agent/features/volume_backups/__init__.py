@@ -7,6 +7,7 @@ The agent only exchanges records and starts a job. It runs:
 - pinning.py, which keeps a service with its restored volumes;
 - awaited.py, the step that keeps containers off volumes that await a restore;
 - locations.py, the step that records which node has each volume;
+- identity.py, with which that step notices a volume that was deleted and created again;
 - schedule.py, which starts the job.
 
 The job, volume_job.py, runs in a transient unit. It uses:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.volumes.containers import ListedContainer, Volume
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups.backup_volumes import DUMP_LABEL, backed_up_mounts, backup_labels
 from nodeagent.shared.records.volume_records import VolumeState
 from nodeagent.shared.volumes.mounts import SharedStorage

@@ -1,13 +1,14 @@
 """The step `locations`: records on which node each volume lives, as a label of that node.
 
-Each node publishes the names of its volumes. One server sets the label when a service first uses a
-volume, moves it after a restore, and reports what contradicts it (shared/volumes/locations.py).
+Each node publishes its volumes with their identities, and the plain containers that write to them.
+One server sets the label when a service first uses a volume, moves it after a restore, and reports
+what contradicts it (shared/volumes/problems.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-import re
+import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -16,15 +17,17 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.features.volume_backups import identity, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
-from nodeagent.machine.model import ABSENT, Entries, Entry
+from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.volumes.listings import Volume
 from nodeagent.shared.backups import backup_volumes, restore_advice
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
@@ -36,14 +39,14 @@ from nodeagent.shared.records.volume_records import (
     location_label,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes import locks, node_report, pins
 from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import has_data
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 SUMMARY = "this node has reported its volumes"
-MAX_REPORTED = 2000  # volumes of one node
-_ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
+IDENTIFY_POLL_S = 1.0
 
 
 @frozen_dataclass
@@ -51,17 +54,18 @@ class LocationsState:
     """This node's volumes, and on the server that sets labels, the whole cluster."""
 
     node: str
-    volumes: tuple[str, ...] | None  # None: they are not known
     published: Entry
+    report: LocalVolumes | None = None  # None: the Engine does not answer
+    identify_job: Unit | None = None  # only while a volume needs an identity
     cluster: tuple[MembersState, Locations] | None = None
 
 
 def observe(spec: NodeSpec, host: Host) -> LocationsState:
     node, keys = host.network.hostname(), KvKeys(spec.key_prefix)
     published = host.consul.get(keys.node_prefix(node)).get(keys.local_volumes(node), ABSENT)
-    state = LocationsState(node, None, published)
+    state = LocationsState(node, published)
     with contextlib.suppress(HostError):  # a volume plugin may hang
-        state = replace(state, volumes=_own_volumes(host))
+        state = _with_own_volumes(state, host)
     cluster = observe_on_drain_server(spec, host)
     if cluster is None:
         return state
@@ -69,41 +73,65 @@ def observe(spec: NodeSpec, host: Host) -> LocationsState:
 
 
 def read_locations(spec: NodeSpec, host: Host, entries: Entries) -> Locations:
-    """Read the Swarm on a manager. Its tasks are listed only if a service has such a volume."""
+    """Read the Swarm on a manager. Its tasks are listed only if a service has data."""
     services = host.engine.swarm_services()
-    has_volumes = any(map(backup_volumes.single_volumes, services))
-    tasks = host.engine.swarm_service_tasks() if has_volumes else ()
+    tasks = host.engine.swarm_service_tasks() if any(map(has_data, services)) else ()
     swarm = SwarmListing(services, tasks, host.engine.swarm_nodes())
     return Locations(swarm, KvKeys(spec.key_prefix), entries)
 
 
-def _own_volumes(host: Host) -> tuple[str, ...]:
-    """Return the named local volumes, except those whose directory is blocked."""
-    names = [
-        volume["Name"]
-        for volume in host.engine.volumes()
-        if volume.get("Driver") == "local" and not _ANONYMOUS_VOLUME.fullmatch(volume["Name"])
-        if host.files.exists(Path(volume.get("Mountpoint") or "/"))
-    ]
-    return tuple(sorted(names)[:MAX_REPORTED])
+def _with_own_volumes(state: LocationsState, host: Host) -> LocationsState:
+    files = host.files
+    volumes = [Volume(entry) for entry in host.engine.volumes()]
+    containers = host.engine.listed_containers()
+    local = node_report.named_local_volumes(volumes)
+    blocked = {each.name for each in local if not files.exists(Path(each.mount_point or "/"))}
+    identities = {each.name: identity.read(files, each) for each in local}
+    created = {name: text for name, text in identities.items() if text is not None}
+    restored = schedule.read_report(files).restored if created else {}
+    report = node_report.build_report(volumes, containers, blocked, created, restored)
+    if not identity.unidentified(files, volumes, containers):
+        return replace(state, report=report)
+    return replace(state, report=report, identify_job=host.systemd.unit(identity.JOB.unit))
 
 
 def diff(spec: NodeSpec, state: LocationsState) -> Plan:
-    keys = KvKeys(spec.key_prefix)
-    if state.volumes is not None:
-        text = json_records.dump(LocalVolumes(state.volumes))
+    keys, job = KvKeys(spec.key_prefix), state.identify_job
+    if state.report is not None:
+        text = json_records.dump(state.report)
         if text != state.published.value:
             key, reason = keys.local_volumes(state.node), "report which volumes this node has"
             return change(UpdateRecord(key, text, state.published.index, reason))
-    if state.cluster is None:
-        return done(SUMMARY)
-    cluster, locations = state.cluster
+    if job is not None and job.active == "inactive":
+        return change(identity.JOB)
+    plan = done(SUMMARY) if state.cluster is None else _plan_records(spec, *state.cluster)
+    if job is not None and job.is_active and not plan.changes:
+        return replace(plan, is_pending=True, poll_s=IDENTIFY_POLL_S)
+    return plan
+
+
+def _plan_records(spec: NodeSpec, cluster: MembersState, locations: Locations) -> Plan:
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
-    problems = find_problems(locations, restore_advice.directory_name(spec))
-    if notice := _notice(problems):
+    if changes := list(_ask_for_identities(cluster, locations)):
+        return change(*changes)
+    if notice := _notice(find_problems(locations, restore_advice.directory_name(spec))):
         return done(notice, notice=notice)
     return done(SUMMARY)
+
+
+def _ask_for_identities(cluster: MembersState, locations: Locations) -> Iterator[Change]:
+    """Wake the nodes when a task has started on a new volume, so that a deletion is noticed."""
+    task_ids = []
+    for volume, location in locations.history.volumes.items():
+        if not location.identity:
+            for service in locations.users.get(volume, ()):
+                task_ids += [(volume, task.id) for task in locations.swarm.running_tasks(service)]
+    key = locations.keys.unidentified_volumes
+    digest = hashlib.sha256(repr(sorted(task_ids)).encode()).hexdigest()[:16]
+    if task_ids and digest != cluster.entry(key).value:
+        reason = "ask the nodes for the identities of their new volumes"
+        yield UpdateRecord(key, digest, cluster.entry(key).index, reason)
 
 
 def _notice(problems: Sequence[DataProblem]) -> str:
@@ -111,7 +139,7 @@ def _notice(problems: Sequence[DataProblem]) -> str:
     if not problems:
         return ""
     first = problems[0]
-    command = "".join(f": {fix.command}" for fix in first.fix if first.kind == "lost")
+    command = "".join(f": {fix.command}" for fix in first.fix if first.is_loss)
     which = f"this and {len(problems) - 1} more" if problems[1:] else "this"
     return f"{safe_line(first.message)} (nodeagent diagnose explains {which}){command}"
 
@@ -139,10 +167,16 @@ class _Recorder:
             ids.append(restore.id)
             lost = None if restore.forgets else Location(restore.node, "", restore.consul_id)
             volumes |= {volume: lost for volume, nodes in wanted.items() if not nodes}
-        history = LocationHistory({name: at for name, at in volumes.items() if at}, tuple(ids))
+            for volume in restore.forgets or restore.names:  # its node reports the new identity
+                if location := volumes.get(volume):
+                    volumes[volume] = replace(location, identity="", is_deleted=False)
+        recorded = {name: location for name, location in volumes.items() if location}
+        history = LocationHistory(recorded, tuple(ids), tuple(self._per_node_volumes()))
         key = locations.keys.volume_locations
         entry, text = self.cluster.entry(key), json_records.dump(history)
-        if entry.value != text and (entry.value or history.volumes or locations.restores):
+        if entry.value != text and (
+            entry.value or recorded or history.per_node or locations.restores
+        ):
             yield UpdateRecord(key, text, entry.index, "remember on which node each volume is")
 
     def _wanted_nodes(self, volume: str) -> list[SwarmNode]:
@@ -151,12 +185,25 @@ class _Recorder:
         if last and locations.is_lost(last):  # the same machine may have joined the Swarm again
             entry = self._entry_of(last.node, last.machine_id) if last.machine_id else None
             return [entry] if entry and entry.state == "ready" else nodes
-        if locations.is_being_restored(volume):
+        if locations.is_being_restored(volume) or volume in self._locked_volumes:
             return nodes
         if not nodes:
             candidates = locations.candidates(volume)
             return candidates if len(candidates) == 1 and self._have_all_reported else []
-        return [node for node in nodes if not self._is_deleted(volume, node)]
+        return [node for node in nodes if not self._was_removed(volume, node)]
+
+    @cached_property
+    def _locked_volumes(self) -> set[str]:
+        """`deploy` labels a volume's node before it creates the volume's service."""
+        claims = locks.claims_in(self.locations.keys, self.cluster.entries)
+        return {volume for claim in claims for volume in claim.volumes}
+
+    def _per_node_volumes(self) -> Iterator[str]:
+        """Yield the volumes to remember as per-node, for as long as a service or a copy exists."""
+        locations = self.locations
+        for volume in filter(locations.is_per_node, locations.volumes):
+            if volume in locations.mounted_by or locations.nodes_with_copy(volume):
+                yield volume
 
     @cached_property
     def _have_all_reported(self) -> bool:
@@ -164,7 +211,7 @@ class _Recorder:
         names = self.cluster.alive.intersection(self.cluster.registered)
         return all(self.locations.keys.local_volumes(n) in self.cluster.entries for n in names)
 
-    def _is_deleted(self, volume: str, node: SwarmNode) -> bool:
+    def _was_removed(self, volume: str, node: SwarmNode) -> bool:
         """Whether the owner has removed both the volume and its services."""
         reported = self.locations.reported_volumes(node)
         last = self.locations.location_of(volume)
@@ -194,10 +241,11 @@ class _Recorder:
         """Return the nodes for volumes whose data is given up with --empty.
 
         The label goes to the node on which a service runs, or else to a node on which it may run.
-        Without a label, a service that is pinned to the volume could never start.
+        Without a label, a service that is pinned to the volume could never start. The label of a
+        deleted volume stays where it is.
         """
         swarm, wanted = self.locations.swarm, {}
-        for volume in volumes:
+        for volume in filter(self.locations.is_unreachable, volumes):
             users = self.locations.users.get(volume, [])
             ids = {service.id for service in users}
             running = {t.node_id for t in swarm.tasks if t.service_id in ids and t.is_running}
@@ -249,9 +297,31 @@ class _Recorder:
             return location
         records = ClusterRecords(self.locations.keys, self.cluster.entries, {})
         reported = self.locations.reported_volumes(node) or ()
-        was_reported = location.was_reported or volume in reported
-        repository = records.repository_of(node.name)
-        return Location(node.name, node.id, machine_id, repository, was_reported)
+        return replace(
+            self._with_identity(volume, location, node),
+            node=node.name,
+            machine_id=machine_id,
+            repository=records.repository_of(node.name),
+            was_reported=location.was_reported or volume in reported,
+        )
+
+    def _with_identity(self, volume: str, location: Location, node: SwarmNode) -> Location:
+        """Adopt the identity that the node reports, unless that would hide a deletion."""
+        identities = self.locations.identities_on(node)
+        if identities is None or self.locations.is_being_restored(volume):
+            return location
+        if self.locations.is_deleted(volume):
+            return replace(location, is_deleted=True)
+        present = identities.get(volume)
+        if present is None:
+            return replace(location, identity="", service_ids=(), is_deleted=False)
+        if not present.created:
+            return location
+        is_same = present.created == location.identity
+        service_ids = present.service_ids or (location.service_ids if is_same else ())
+        return replace(
+            location, identity=present.created, service_ids=service_ids, is_deleted=False
+        )
 
 
 STEP = Step("locations", requires=("services",), observe=observe, diff=diff, is_vital=False)

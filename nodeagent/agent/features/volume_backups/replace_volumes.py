@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import blocking, local_volumes
+from nodeagent.agent.features.volume_backups import blocking, identity, local_volumes
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import format_size, format_time
@@ -23,6 +23,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
+from nodeagent.machine.volumes.listings import Volume
 from nodeagent.machine.volumes.restic import SPARSE_SINCE, UPDATE_SINCE, Restic
 from nodeagent.shared.records.volume_records import (
     Download,
@@ -62,7 +63,8 @@ class NodeRestore:
                 is_created = name not in existing and not local_volumes.is_bind(name)
                 self._record_download(name, Download(str(place), 0, "", is_created=is_created))
         if granted.keeps_existing and all(
-            _is_snapshot_of(backup, places[v.name]) for v, backup in wanted
+            self._is_snapshot_of(backup, existing.get(v.name), places[v.name])
+            for v, backup in wanted
         ):
             lines = [f"{name} is still there, and is newer than its backup" for name in places]
             self._record(state="done", message="\n".join(lines), downloads={})
@@ -72,6 +74,13 @@ class NodeRestore:
         for volume, backup in outdated:
             self._download(volume.name, backup, restic, is_precopy=granted.is_precopy)
         self._record(state="downloaded")
+
+    def _is_snapshot_of(self, backup: VolumeBackup, volume: Volume | None, place: Path) -> bool:
+        """Whether a directory is the one that was backed up, and has not been emptied since."""
+        if not directories.is_plain(place) or directories.is_empty(place):
+            return False
+        created = identity.of_directory(self.host.files, volume, place)
+        return created == backup.created if backup.created else float(created) < backup.taken_at + 1
 
     def _has_download(self, name: str, backup: VolumeBackup) -> bool:
         download = self.result.downloads.get(name)
@@ -204,11 +213,3 @@ class NodeRestore:
     def _record(self, **values: Any) -> None:
         self.result = replace(self.result, **values)
         self.save(self.result)
-
-
-def _is_snapshot_of(backup: VolumeBackup, place: Path) -> bool:
-    """Whether a directory is the one that was backed up, and has not been emptied since."""
-    if not directories.is_plain(place) or directories.is_empty(place):
-        return False
-    created = directories.created(place)
-    return created == backup.created if backup.created else float(created) < backup.taken_at + 1

@@ -214,15 +214,24 @@ def expired_of_cluster(
     return [backup.snapshot_id for position, backup in enumerate(own) if position not in kept]
 
 
-def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float) -> list[str]:
+def expired_of_volumes(
+    backups: Sequence[VolumeBackup],
+    every_s: int,
+    now: float,
+    deleted: Mapping[str, str] | None = None,
+) -> list[str]:
     """Return the ids of the expired snapshots in a node's repository; `backups` is oldest first.
 
     If a snapshot of a volume is kept, so are the snapshots of the volumes that must be restored
-    with it.
+    with it. All snapshots of the volumes in `Grant.deleted` are kept.
     """
     all_runs = choice.runs(backups)
     recent = retention.of_last_days([run.taken_at for run in all_runs], every_s)
     kept = {backup for position in recent for backup in all_runs[position].backups.values()}
+    lost = set((deleted or {}).items())
+    for run in all_runs:
+        if any((each.volume, each.created) in lost for each in run.backups.values()):
+            kept.update(run.backups.values())
     for name in {backup.volume for backup in backups}:
         companions = _companions(name, backups)
         runs = choice.runs([backup for backup in backups if backup.volume in companions])

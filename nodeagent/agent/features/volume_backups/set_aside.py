@@ -18,7 +18,8 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
-from nodeagent.machine.volumes.containers import ListedContainer, VolumeEngine
+from nodeagent.machine.volumes.containers import VolumeEngine
+from nodeagent.machine.volumes.listings import ListedContainer
 from nodeagent.shared.records.volume_records import (
     BackupRole,
     GrantedSave,

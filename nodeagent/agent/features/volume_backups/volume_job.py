@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import blocking, local_volumes, repositories
+from nodeagent.agent.features.volume_backups import blocking, identity, local_volumes, repositories
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup
 from nodeagent.agent.features.volume_backups.replace_volumes import DamagedBackup, NodeRestore
 from nodeagent.agent.features.volume_backups.schedule import (
@@ -36,7 +36,8 @@ from nodeagent.core.redaction import safe_line, shorten
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
-from nodeagent.machine.volumes.containers import ListedContainer, Volume, VolumeEngine
+from nodeagent.machine.volumes.containers import VolumeEngine
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import Restic
 from nodeagent.shared.backups import storage
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -190,9 +191,10 @@ class VolumeJob:
     ) -> GroupBackup:
         """Prepare the next backup of these directories, without any writers or dump commands."""
         states = {state.name: state for state in self.report.volumes}
-        described = {}
+        volumes, described = self.engine.volumes_by_name(), {}
         for name, path in sources.items():
-            created, state = directories.created(path), states.get(name, VolumeState(name, (), 0))
+            created = identity.of_directory(self.host.files, volumes.get(name), path)
+            state = states.get(name, VolumeState(name, (), 0))
             described[name] = VolumeBackup(
                 name,
                 repository="",
@@ -239,7 +241,7 @@ class VolumeJob:
     def _expired(self, restic: Restic, grant: Grant) -> list[str]:
         backups = storage.volume_backups(grant.repository, restic.snapshots()[0])
         every_s, now = self.spec.backups.every_s, self.host.clock.now()
-        return repositories.expired_of_volumes(backups, every_s, now)
+        return repositories.expired_of_volumes(backups, every_s, now, grant.deleted)
 
     def _restore(self, grant: Grant, task: VolumeTask) -> None:
         save = functools.partial(self._save_result, task.restore_id)
@@ -271,7 +273,10 @@ class VolumeJob:
             )
 
     def _exchange(self, restore: NodeRestore) -> None:
-        created = restore.exchange()
+        created, existing = restore.exchange(), self.engine.volumes_by_name()
+        for name in created:
+            with contextlib.suppress(HostError):  # the data is in place, so the restore succeeds
+                identity.write(self.host.files, existing.get(name), created[name])
         known = {state.name for state in self.report.volumes}
         new = [
             VolumeState(name, (), self.host.clock.now()) for name in created if name not in known

@@ -37,6 +37,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeRestore,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
 
@@ -169,7 +170,8 @@ def _grant_changes(
             keys.repository(repository.name), json_records.dump(repository), reason
         )
     running = [each for each in records.restores if each.is_running]
-    strays = _strays_by_node(records, swarm)
+    locations = records.locations(swarm)
+    strays, deleted = _strays_by_node(locations), locations.deleted_volumes
     news: list[object] = [records.requested_at]
     for name, node in sorted(records.nodes.items()):
         machine = (name, node.consul_id)
@@ -185,6 +187,7 @@ def _grant_changes(
             restores=tuple(_granted(restore, swarm, secrets) for restore in own),
             saves=tuple(_granted_save(restore, swarm) for restore in saves),
             strays=tuple(strays.get(name, ())),
+            deleted={volume: at.identity for volume, at in deleted.items() if at.node == name},
         )
         news += [(each.id, each.may_exchange) for each in grant.restores]
         news += [(each.id, each.action) for each in grant.saves]
@@ -196,9 +199,8 @@ def _grant_changes(
     yield from records.write(keys.volumes_news, digest, reason)
 
 
-def _strays_by_node(records: ClusterRecords, swarm: SwarmListing) -> dict[str, list[str]]:
+def _strays_by_node(locations: Locations) -> dict[str, list[str]]:
     """Return each node's stray volumes, even future ones, so that a first backup is marked too."""
-    locations = records.locations(swarm)
     strays: dict[str, list[str]] = {}
     for volume in locations.volumes:
         for node in locations.strays_of(volume):

@@ -281,7 +281,11 @@ class RestoreOperation:
         volumes |= {name for each in own for name in each.names}
         locations = records.locations(planner.swarm)
         recorded = {name for each in subject.services for name in locations.volumes_of(each)}
-        unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
+        unreachable = [
+            name
+            for name in recorded | volumes
+            if locations.is_unreachable(name) or locations.is_deleted(name)
+        ]
         volumes.update(unreachable)
         if not (own or planner.missing or volumes or any(map(holds.is_held, subject.services))):
             return RestorePlan(planner, [f"{self.request.name} is not waiting for any volume."])
@@ -411,10 +415,12 @@ class RestoreOperation:
 
     def _find_volume(self, swarm: SwarmListing) -> RestoreSubject:
         request = self.request
-        if not self.spec.backups.volumes.repository:
-            raise RefusedError(self._why_nothing_to_restore())
         name = (request.new_name or request.name).rstrip("/")
         users = backup_volumes.users(swarm.by_name, [name])
+        if request.is_empty and not self.spec.backups.volumes.repository:
+            return RestoreSubject(users, volumes=[name])
+        if not self.spec.backups.volumes.repository:
+            raise RefusedError(self._why_nothing_to_restore())
         if request.new_name:
             return RestoreSubject(users, volumes=[name], former_names={name: request.name})
         if users:

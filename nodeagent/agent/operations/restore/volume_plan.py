@@ -27,6 +27,7 @@ from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.volume_records import (
     MIN_RESTORE_FORMAT,
     Location,
+    VolumeBackup,
     VolumeRestore,
     WantedVolume,
 )
@@ -286,7 +287,7 @@ class VolumePlanner:
         """Return the restores with their snapshots and target nodes, ready to be recorded."""
         request = self.request
         choice.check_sources(stored, request.selection)
-        stored = replace(stored, cluster=())
+        stored = replace(stored, cluster=(), volumes=list(filter(self._is_offered, stored.volumes)))
         own = self.records.repository_names | {each.repository for each in wanted}
         recorded = [name for each in wanted for name in each.names if self.recorded_node(name)]
         chooser = choice.Chooser(
@@ -309,6 +310,15 @@ class VolumePlanner:
             replace(each, restore=self._with_hold_details(restore, placed))
             for each, restore in zip(choices, placed, strict=True)
         ]
+
+    def _is_offered(self, backup: VolumeBackup) -> bool:
+        """Leave out the snapshots of a deleted volume's successor, unless --at is exactly one's."""
+        deleted = self.locations.deleted_volumes.get(backup.volume)
+        if deleted is None or backup.node != deleted.node or not backup.created:
+            return True
+        selection = self.request.selection
+        is_selected = selection.is_exact and backup.taken_at == selection.end
+        return is_selected or not choice.is_created_after(backup, deleted.identity)
 
     def recorded_node(self, volume: str) -> str:
         location = self.locations.location_of(volume)

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.json_records import dump
-from nodeagent.laptop.deploy.deploy import _Deployment
+from nodeagent.laptop.deploy.deploy import _describe_volumes
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.stack_files import Text
-from nodeagent.laptop.deploy.volume_plan import Pins
+from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -35,7 +35,7 @@ def entry(*volumes, on="", **deploy):
     return {"volumes": mounts, "deploy": {"placement": placement, **deploy}}
 
 
-def plan(services, *, label="", copies=(), runs_on="", history=None, drained="", held=False):
+def planner(services, *, label="", copies=(), runs_on="", history=None, drained="", held=False):
     """`label`, `copies` and `history` concern the volume site_data, and `runs_on` its service."""
     stack = Stack("site", Mock(key_of=lambda _, key: Text(key)), {"services": services})
     nodes = [SwarmNode(name, name, role, "ready") for name, role in ROLES.items()]
@@ -60,7 +60,12 @@ def plan(services, *, label="", copies=(), runs_on="", history=None, drained="",
         task = {"ServiceID": "db", "NodeID": runs_on, "DesiredState": "running", "Spec": template}
         tasks = [SwarmTask(task | {"Status": {"State": "running"}})]
     locations = Locations(SwarmListing(present, tasks, nodes), KEYS, entries)
-    return Pins(stack, locations, ClusterDirectory(Path("demo"), Mock())).make()
+    directory = ClusterDirectory(Path("demo"), Mock())
+    return VolumePlanner("site", [*stack.services.values()], locations, directory, ["deploy"])
+
+
+def plan(services, **cluster):
+    return planner(services, **cluster).plan()
 
 
 DB = {"db": entry()}
@@ -84,19 +89,17 @@ RECORDS: dict[str, Any] = {
 @pytest.mark.parametrize("case", RECORDS)
 def test_the_service_is_pinned_to_a_volume_that(case):
     services, cluster, node = RECORDS[case]
-    pins = plan(services, **cluster)
-    assert pins.problems == []
-    assert [each.name for each in pins.records.values()] == ([node] if node else [])
-    assert [pin for _, pin in pins.constraints] == [PIN] * len(services)
+    made = plan(services, **cluster)
+    assert made.refusals == []
+    assert [each.name for each in made.records.values()] == ([node] if node else [])
+    added = [(each.pins, each.has_limit) for each in made.additions.values()]
+    assert added == [([PIN], True)] * len(services)
 
 
 def test_the_plan_says_on_which_node_an_existing_volume_stays():
-    pins, cluster = plan(DB, runs_on="alder"), Mock()
-    pins.stack.files.dropped = []
-    request, swarm = Mock(is_plan=False), pins.locations.swarm
-    _Deployment(cluster, Mock(), request, pins.stack, Mock(), swarm)._say_plan(pins, [])
-    [volume] = pins.records
-    cluster.say.assert_any_call(f"The volume {volume} stays on alder.")
+    made = planner(DB, runs_on="alder")
+    lines = list(_describe_volumes(made.plan(), made.locations))
+    assert lines == ["The volume site_data stays on alder."]
 
 
 def test_new_volumes_are_spread_unless_a_service_connects_them():
@@ -111,8 +114,9 @@ def test_new_volumes_are_spread_unless_a_service_connects_them():
     "deploy", [{"mode": "global"}, {"replicas": 2}, {"labels": {"nodeagent.disposable": "true"}}]
 )
 def test_other_services_are_not_pinned(deploy):
-    pins = plan({"db": entry(**deploy)})
-    assert (pins.records, pins.constraints, pins.problems) == ({}, [], [])
+    made = plan({"db": entry(**deploy)})
+    added = made.additions["site_db"]
+    assert (made.records, made.refusals, added.pins, added.has_limit) == ({}, [], [], False)
 
 
 ON_ALDER = {"label": "alder", "copies": ["alder"], "runs_on": "alder"}
@@ -130,5 +134,5 @@ REFUSALS: dict[str, Any] = {
 @pytest.mark.parametrize("words", REFUSALS)
 def test_a_deployment_that_could_lose_data_is_refused(words):
     services, cluster = REFUSALS[words]
-    [problem] = plan(services, **cluster).problems
-    assert words in str(problem)
+    [refusal] = plan(services, **cluster).refusals
+    assert words in str(refusal)

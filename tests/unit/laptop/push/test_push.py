@@ -395,16 +395,19 @@ def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() ->
     assert laptop.shell.installed_on == ["alder"]
 
 
-@pytest.mark.parametrize("choice", ["pin", "force"])
-@pytest.mark.parametrize("verb", ["push", "remove"])
+@pytest.mark.parametrize(
+    ("verb", "choice"), [("push", "pin"), ("push", "force"), ("remove", "force")]
+)
 def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, choice: str) -> None:
     laptop = Laptop()
     laptop.model.services.append(database := Service("db", "cedar"))
     laptop.write(OPTION)
     run: Callable[..., object] = laptop.push if verb == "push" else partial(laptop.remove, "cedar")
     laptop.shell.commands_left = 0
+    # A pin would not keep the data of a node that is removed.
+    advice = "==cedar --replicas-max-per-node=1 db" if verb == "push" else "move demo db birch"
     for is_plan in (True, False):
-        with pytest.raises(RefusedError, match=r"(?s)node.hostname==cedar db.*add --force"):
+        with pytest.raises(RefusedError, match=f"(?s){advice}.*add --force"):
             run(is_plan=is_plan)
     laptop.shell.commands_left = float("inf")
     database.is_pinned = choice == "pin"

@@ -6,7 +6,7 @@ import pytest
 
 from nodeagent.agent.features.volume_backups import local_volumes
 from nodeagent.core.errors import SpecError
-from nodeagent.machine.volumes.containers import ListedContainer, Volume
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
 from nodeagent.shared.backups.backup_volumes import BINDS_LABEL, is_source_of
 from nodeagent.shared.backups.storage import parse_variables

@@ -37,11 +37,12 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
 from nodeagent.machine.volumes import directories
-from nodeagent.machine.volumes.containers import ListedContainer, Volume
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import BackupResult, Snapshot
 from nodeagent.shared.backups import storage
 from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.volumes.pins import LIMIT_OPTION
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.branches import Killed
@@ -353,6 +354,7 @@ class MovingCluster:
     def _docker(self, words) -> None:
         assert words[:3] == ["service", "update", "--detach"], words
         constraints = list(self.service.template.constraints)
+        words = [word for word in words if word != LIMIT_OPTION]
         for option, value in zip(words[3:-1:2], words[4::2], strict=True):
             (constraints.append if option == "--constraint-add" else constraints.remove)(value)
         self.deploy(*constraints)

@@ -13,7 +13,8 @@ from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster
 GONE = "node.hostname==gone"
 ZERO = {"Replicated": {"Replicas": 0}}
 PIN = "node.labels.nodeagent.data.tables==true"
-FIX = f"docker service update --detach --constraint-rm {GONE} --constraint-add {PIN} db"
+LIMIT = "--replicas-max-per-node=1"
+FIX = f"docker service update --detach --constraint-rm {GONE} --constraint-add {PIN} {LIMIT} db"
 #: The cluster, and how the output ends after a restore of it all, and of the service `db`.
 CASES: dict[str, Any] = {
     "is healthy": ({}, "Up: db", "Up: db"),

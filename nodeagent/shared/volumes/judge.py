@@ -1,0 +1,222 @@
+"""Judges each volume over the whole cluster: where its live copy is, and who writes to it.
+
+`judge_volumes` is the one answer for `deploy`, `move`, `restore`, `remove`, drains, `status`,
+`diagnose` and the heartbeat. It sees the services of all stacks, the tasks of removed services, and
+the plain containers that the nodes report. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import field, replace
+from functools import cached_property
+from typing import Literal
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.shared.backups.backup_volumes import named_volumes
+from nodeagent.shared.records.volume_records import Location, location_label
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import writers
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.writers import Conflict, ContainerWriter, ServiceWriter, Writer
+
+#: What is known about a volume's live copy, and what `VolumeFacts.homes` then are.
+VolumeStatus = Literal[
+    "restoring",  # a restore or a move has yet to put it in place; the nodes that have its label
+    "lost",  # its node was removed or replaced; none
+    "deleted",  # it was deleted while a service needed it; the node that had it
+    "down",  # its node is down; that node
+    "new",  # no node has it; the nodes that were labelled in advance
+    "recorded",  # the nodes that have its label
+    "per-node",  # each replica has its own; the nodes that have a copy
+    "unrecorded",  # it has no label yet; the nodes that may have the live copy
+]
+
+
+@frozen_dataclass
+class Change:
+    """What a command is about to do."""
+
+    services: Sequence[SwarmService] = ()  # the specs that it sends, all from one stack file
+    removed: Collection[str] = ()  # the names of the services that it removes
+    records: Mapping[str, SwarmNode] = field(default_factory=dict)  # new labels, by the volume
+
+
+NO_CHANGE = Change()
+
+
+@frozen_dataclass
+class VolumeFacts:
+    """One volume or bind mount."""
+
+    name: str
+    status: VolumeStatus
+    homes: Sequence[SwarmNode]
+    location: Location | None  # its record, unless it has none or several
+    users: Sequence[SwarmService]  # that need its live copy
+    writers: Sequence[Writer]
+    conflicts: Sequence[Conflict]  # among those writers
+    stopping: Sequence[SwarmTask]  # that still write to it, although the Swarm has ended them
+    planned_writers: Sequence[ServiceWriter]  # of the change
+    added_conflicts: Sequence[Conflict]  # by the change
+
+
+def judge_volumes(locations: Locations, change: Change = NO_CHANGE) -> dict[str, VolumeFacts]:
+    """Return the facts by name, for all volumes that are recorded, mounted or in the change."""
+    judge = _Judge(locations, change)
+    return {name: judge.facts_of(name) for name in judge.names}
+
+
+def find_live_copy(locations: Locations, volume: str) -> tuple[VolumeStatus, list[SwarmNode]]:
+    """Return a volume's `status` and `homes`, for code that does not need its writers."""
+    labelled, location = locations.nodes_of(volume), locations.location_of(volume)
+    unfinished = [restore for restore in locations.restores if restore.is_unfinished]
+    if any(volume in each.names for each in (*unfinished, *locations.unapplied_restores)):
+        return "restoring", labelled
+    if location and locations.is_lost(location):
+        return "lost", []
+    if locations.is_deleted(volume):
+        return "deleted", labelled
+    if location and labelled[0].state == "down":
+        return "down", labelled
+    if labelled:
+        return "new" if _is_absent(locations, volume, labelled) else "recorded", labelled
+    copies = locations.nodes_with_copy(volume)
+    if locations.is_per_node(volume) and not locations.users.get(volume):
+        return "per-node", copies
+    homes = locations.candidates(volume) or copies
+    return "unrecorded" if homes else "new", homes
+
+
+def _is_absent(locations: Locations, volume: str, labelled: Sequence[SwarmNode]) -> bool:
+    """Whether a labelled volume was never created, or was removed on purpose."""
+    location = locations.location_of(volume)
+    is_unknown = any(locations.reported_volumes(node) is None for node in labelled)
+    if location is None or is_unknown or volume.startswith("/"):
+        return False
+    # After a restore or a move, even a failed one, the reports lack the volume for a while.
+    is_restored = any(each.has_succeeded and volume in each.names for each in locations.restores)
+    is_in_use = (location.was_reported or is_restored) and volume in locations.mounted_by
+    return not is_in_use and not locations.nodes_with_copy(volume)
+
+
+@frozen_dataclass
+class _Judge:
+    """Indexes all writers once, by the directory that they write to."""
+
+    locations: Locations
+    change: Change
+
+    @cached_property
+    def names(self) -> list[str]:
+        names = {*self.locations.volumes, *self._mounts}
+        for service in self.change.services:
+            names.update(named_volumes(service, self.locations.shared))
+        return sorted(names)
+
+    def facts_of(self, name: str) -> VolumeFacts:
+        status, homes = find_live_copy(self.locations, name)
+        mount = self._mounts.get(name, Mount({"Source": name}))
+        directory = self._directory_of(mount)
+        present = self._present_writers.get(directory, [])
+        planned = self._planned_writers.get(directory, [])
+        updated = {service.name for service in self.change.services}
+        replaced, others = [], []
+        for writer in present:
+            service = writer.service.name if isinstance(writer, ServiceWriter) else ""
+            if isinstance(writer, ServiceWriter) and service in updated:
+                replaced.append(writer)
+            elif service not in self.change.removed:
+                others.append(writer)
+        return VolumeFacts(
+            name,
+            status,
+            homes,
+            self.locations.location_of(name),
+            self.locations.users.get(name, []),
+            present,
+            writers.running_conflicts(present),
+            self._stopping_tasks.get(directory, []),
+            planned,
+            writers.added_conflicts(planned, replaced, others),
+        )
+
+    @cached_property
+    def _mounts(self) -> dict[str, Mount]:
+        """One mount of each source that a present or a planned service writes to."""
+        mounts: dict[str, Mount] = {}
+        for service in (*self.locations.swarm.services, *self.change.services):
+            for mount, _ in writers.written_mounts(service, self.locations.shared):
+                mounts.setdefault(mount.source.rstrip("/") or "/", mount)
+        return mounts
+
+    @cached_property
+    def _present_writers(self) -> dict[str, list[Writer]]:
+        swarm = self.locations.swarm
+        found: dict[str, list[Writer]] = {}
+        for directory, own in self._by_directory(swarm.services, swarm).items():
+            found[directory] = [*own]
+        for node in swarm.nodes:
+            report = self.locations.report_of(node)
+            for container in report.containers if report else ():
+                sources = container.sources
+                for directory in {writers.directory_of(s, {}, self._devices) for s in sources}:
+                    found.setdefault(directory, []).append(ContainerWriter(container, node))
+        return found
+
+    @cached_property
+    def _planned_writers(self) -> dict[str, list[ServiceWriter]]:
+        nodes = [self._after_change(node) for node in self.locations.swarm.nodes]
+        return self._by_directory(self.change.services, SwarmListing((), (), nodes))
+
+    def _after_change(self, node: SwarmNode) -> SwarmNode:
+        labels = dict(node.labels)
+        for volume, home in self.change.records.items():
+            labels.pop(location_label(volume), None)
+            if home.id == node.id:
+                labels[location_label(volume)] = "true"
+        return replace(node, labels=labels)
+
+    def _by_directory(
+        self, services: Iterable[SwarmService], swarm: SwarmListing
+    ) -> dict[str, list[ServiceWriter]]:
+        found: dict[str, list[ServiceWriter]] = {}
+        for writer in writers.service_writers(services, swarm, self.locations.shared):
+            directory = self._directory_of(writer.mount)
+            if writers.is_data(directory):
+                found.setdefault(directory, []).append(writer)
+        return found
+
+    @cached_property
+    def _stopping_tasks(self) -> dict[str, list[SwarmTask]]:
+        """A task on a node that is down is left out, because its state is no longer updated."""
+        swarm = self.locations.swarm
+        ready = {node.id for node in swarm.nodes if node.state == "ready"}
+        # The Swarm ends the tasks of a service a moment after it was removed or scaled to 0.
+        service_ids = {each.id for each in swarm.services if each.is_global or each.replicas}
+        found: dict[str, list[SwarmTask]] = {}
+        for task in swarm.tasks:
+            has_container = task.state in ("starting", "running")
+            is_stopping = has_container and not task.is_wanted
+            is_orphan = task.is_active and task.service_id not in service_ids
+            if (is_stopping or is_orphan) and task.node_id in ready:
+                for mount in task.template.mounts:
+                    if not mount.is_read_only:
+                        found.setdefault(self._directory_of(mount), []).append(task)
+        return {directory: found[directory] for directory in filter(writers.is_data, found)}
+
+    def _directory_of(self, mount: Mount) -> str:
+        return writers.directory_of(mount.source, mount.driver_options, self._devices)
+
+    @cached_property
+    def _devices(self) -> dict[str, str]:
+        """The directories of the volumes that are bind mounts, as their own nodes report them."""
+        devices = {}
+        for node in self.locations.swarm.nodes:
+            report = self.locations.report_of(node)
+            for name, path in report.devices.items() if report else ():
+                if node in (self.locations.nodes_of(name) or [node]):
+                    devices[name] = path
+        return devices
