@@ -64,7 +64,7 @@ class RemoteServices:
             self.cluster.say("No server can list the services, so they are not waited for.")
             return set()
         states = states_of(listing, now)
-        return {id_ for id_ in states if states[id_].state in ("up", "settling")}
+        return {id_ for id_ in states if states[id_].has_its_tasks}
 
     def wait(
         self,

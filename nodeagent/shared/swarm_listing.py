@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -70,6 +71,9 @@ class SwarmListing:
         """Return a service's tasks, the oldest first; of a job, those of its last run."""
         tasks = self.all_tasks_of(service)
         of_last_run = [task for task in tasks if task.job_iteration == service.job_iteration]
+        as_written = sorted(of_last_run, key=lambda task: (task.version, task.updated_at))
+        if any(first.updated_at > second.updated_at for first, second in pairwise(as_written)):
+            return sorted(as_written, key=lambda task: task.is_active)  # the clock was set back
         return sorted(of_last_run, key=lambda task: task.created_at)
 
     def slots_of(self, service: SwarmService) -> list[list[SwarmTask]]:

@@ -1,7 +1,8 @@
-"""Decides which services do not run as their specs require, and why.
+"""Explains why services do not run as their specs require.
 
-It works on a snapshot of the Swarm, and has no side effects. scheduler.py explains pending tasks,
-and failed_task.py explains why a single task has ended.
+It works on a snapshot of the Swarm, and has no side effects. shared/service_state.py decides
+whether a service is up. scheduler.py explains pending tasks, and failed_task.py explains why a
+single task has ended.
 """
 
 from __future__ import annotations
@@ -21,12 +22,6 @@ from nodeagent.agent.features.service_failures.records import (
     FailureRecord,
     ListedFailure,
     SwarmSnapshot,
-)
-from nodeagent.agent.features.service_failures.tasks import (
-    LONG_DELAY_S,
-    STABLE_S,
-    unresolved_failures,
-    waits_for_next_period,
 )
 from nodeagent.core import json_records
 from nodeagent.core.json_text import nested_object
@@ -55,11 +50,21 @@ from nodeagent.machine.swarm.services import (
 from nodeagent.shared.findings import Severity
 from nodeagent.shared.fixes import Fix
 from nodeagent.shared.records.kv_keys import is_name
-from nodeagent.shared.service_state import SHORT_RUN_S
+from nodeagent.shared.service_state import (
+    LONG_RUN_S,
+    is_crash_loop,
+    is_server,
+    may_complete,
+    state_of,
+    unresolved_failures,
+    waits_for_next_period,
+    works_in_batches,
+)
 from nodeagent.shared.swarm_listing import SwarmListing
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
+LONG_DELAY_S = 60.0  # with this restart delay or more, one failure keeps a service down
 _ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that these need
 
 
@@ -95,7 +100,30 @@ def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[Servic
         failures = _explain_paused_update(state, service, failures)
     elif service.was_rolled_back_by_swarm:
         failures += _explain_rollback(state, service)
+    if not service.is_job:
+        failures = _in_line_with_state(state, service, failures)
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
+
+
+def _in_line_with_state(
+    state: SwarmSnapshot, service: SwarmService, failures: list[ServiceFailure]
+) -> list[ServiceFailure]:
+    """Leave at most warnings for a service that is up, and make sure a failing one is reported."""
+    judged = state_of(state.swarm, service, state.ages)
+    if not judged.is_awaited:
+        lasting = [each for each in failures if not each.is_transient]
+        return [replace(f, severity="warn") if f.severity == "fail" else f for f in lasting]
+    if judged.state != "failing" or any(each.severity != "info" for each in failures):
+        return failures
+    ages_s = [state.ages.of_state(task) for task in state.swarm.tasks_of(service)]
+    look = on_server(shlex.join(["docker", "service", "ps", "--no-trunc", service.name]))
+    failure = ServiceFailure(
+        service=service.name,
+        symptom="is not up",
+        explanation=Explanation(kind="not-up", cause=judged.reason, look=(look,)),
+        is_transient=min([state.ages.of(service.updated_at), *ages_s]) < USUAL_START_S,
+    )
+    return [failure]
 
 
 def _explain_tasks_not_running(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
@@ -107,10 +135,10 @@ def _explain_tasks_not_running(state: SwarmSnapshot, service: SwarmService) -> l
         task = next((each for each in reversed(slot) if each.is_active), None)
         if task is None or state.swarm.is_running(task) or waits_for_next_period(service, task):
             continue
-        age_s = state.now - task.created_at
+        age_s = state.ages.of_task(task)
         if task.state != "pending":
             explanation, limit_s = _explain_waiting_task(state.swarm, service, task)
-            is_transient = state.now - task.updated_at < limit_s
+            is_transient = state.ages.of_state(task) < limit_s
         elif task.node_id not in explained_pending:
             explanation, limit_s = scheduler.explain_pending_task(state.swarm, service, slot, task)
             is_transient = age_s < limit_s
@@ -132,23 +160,20 @@ def _explain_tasks_not_running(state: SwarmSnapshot, service: SwarmService) -> l
 def _explain_global_without_node(
     state: SwarmSnapshot, service: SwarmService
 ) -> list[ServiceFailure]:
-    has_tasks = any(service.is_job or task.is_wanted for task in state.swarm.tasks_of(service))
-    if not service.is_global or has_tasks or scheduler.usable_nodes(state.swarm, service):
+    swarm = state.swarm
+    has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
+    if not service.is_global or has_tasks or scheduler.usable_nodes(swarm, service):
         return []
-    explanation = scheduler.explain_global_without_node(state.swarm, service)
+    explanation = scheduler.explain_global_without_node(swarm, service)
     if explanation is None:
         return []
-    # A global service runs where a node suits it, which may be nowhere. Whoever drains a node
-    # means to stop the global services on it.
-    is_node_missing = explanation.kind in ("node-down", "node-unknown")
     failure = ServiceFailure(
-        service=service.name,
-        symptom="is global, and runs on no node",
-        explanation=explanation,
-        severity="fail" if is_node_missing else "info",
-        is_transient=explanation.kind == "node-unknown",
+        service=service.name, symptom="is global, and runs on no node", explanation=explanation
     )
-    return [failure]
+    if service.is_job or not state_of(swarm, service, state.ages).is_awaited:
+        return [replace(failure, severity="info")]
+    is_new = state.ages.of(service.updated_at) < scheduler.RESCHEDULE_S
+    return [replace(failure, is_transient=is_new or explanation.kind == "node-unknown")]
 
 
 def _symptom(swarm: SwarmListing, service: SwarmService) -> str:
@@ -178,17 +203,17 @@ def _explain_restarts(state: SwarmSnapshot, service: SwarmService) -> list[Servi
     looping: list[SwarmTask] = []
     isolated: list[SwarmTask] = []
     for slot in state.swarm.slots_of(service):
-        ended = unresolved_failures(service, slot, state.now)
+        ended = unresolved_failures(state.swarm, service, slot, state.ages)
         if not ended:
             continue
         successor = slot[-1] if slot[-1].is_active else None
         if successor is not None and successor.state == "running":
-            is_loop = len(ended) > 2 and any(task.node_id == successor.node_id for task in ended)
+            is_loop = is_crash_loop(successor, ended)
         else:
             is_loop = len(ended) > 1 or service.template.restart_delay_s >= LONG_DELAY_S
         (looping if is_loop else isolated).extend(ended)
     failures = _explain_tasks(state, service, looping or isolated, "has tasks that keep ending")
-    if not service.ports:
+    if not is_server(service):
         failures = _without_completed_work(service, failures, looping or isolated)
     if not looping:
         symptom = "has a task that has just ended"
@@ -207,8 +232,7 @@ def _without_completed_work(
 
     The state `complete` is not enough: a container that was stopped as unhealthy can have it too.
     """
-    limit_s = service.template.restart_delay_s + SHORT_RUN_S
-    has_worked = any(task.lifetime_s > limit_s for task in tasks)
+    has_worked = any(works_in_batches(service, [task]) for task in tasks)
     remaining = []
     for failure in failures:
         if failure.explanation.kind != "exit-zero":
@@ -235,7 +259,7 @@ def _explain_abandoned_slots(state: SwarmSnapshot, service: SwarmService) -> lis
     failures = []
     for failure in _explain_tasks(state, service, failed, f"{symptom}, since {policy}"):
         failures.append(_with_next_attempt(service, failure))
-    if completed and service.template.restart_condition == "on-failure":
+    if completed and service.template.restart_condition != "any":
         failures.append(_explain_completed(state, service, completed))
     if stopped:
         nodes = sorted({state.swarm.node_of(task).name for task in stopped})
@@ -276,11 +300,10 @@ def _last_tasks_of_abandoned_slots(swarm: SwarmListing, service: SwarmService) -
         return []
     last_tasks = []
     filled = 0
+    is_never_restarted = service.template.restart_condition == "none"
+    runs_once = service.is_job or (is_never_restarted and may_complete(service))
     for slot in swarm.slots_of(service):
-        is_done = slot[-1].state == "complete" and (
-            service.is_job or service.template.restart_condition == "none"
-        )
-        if is_done or any(task.is_wanted for task in slot):
+        if (runs_once and slot[-1].state == "complete") or any(task.is_wanted for task in slot):
             filled += 1
         elif slot[-1].desired_state == "shutdown":
             last_tasks.append(slot[-1])
@@ -298,27 +321,28 @@ def _last_tasks_of_abandoned_slots(swarm: SwarmListing, service: SwarmService) -
 def _explain_completed(
     state: SwarmSnapshot, service: SwarmService, tasks: Sequence[SwarmTask]
 ) -> ServiceFailure:
-    """Without a published port, the program may be meant to run only once."""
+    """Unless it is a server, the program may be meant to run only once."""
     nodes = sorted({state.swarm.node_of(task).name for task in tasks})
-    has_run_long = any(task.lifetime_s > STABLE_S for task in tasks)
+    has_run_long = any(task.lifetime_s > LONG_RUN_S for task in tasks)
     severity: Severity = "warn" if has_run_long or service.replicas > 1 else "info"
     command = update_command(service.name, "--restart-condition", "any")
     explanation = Explanation(
         kind="completed-not-restarted",
         cause=f"its program on {join_names(nodes)} exited with status 0, "
-        "which its restart condition on-failure does not restart",
+        f"which its restart condition {service.template.restart_condition} does not restart",
         nodes=tuple(nodes),
         evidence=(
             "many programs exit with 0 when their Engine or their machine stops",
-            "a service that is to keep running needs the condition any; one that runs once, none",
+            "a service that is to keep running needs the condition any",
+            "one that runs once needs the condition none, and no port or health check",
         ),
-        fix=(command,) if service.ports else (),
+        fix=(command,) if is_server(service) else (),
     )
     return ServiceFailure(
         service=service.name,
         symptom="is not restarted",
         explanation=explanation,
-        severity="fail" if service.ports else severity,
+        severity="fail" if is_server(service) else severity,
         log_lines=tuple(state.log_lines.get(tasks[0].id, ())),
     )
 
@@ -451,7 +475,7 @@ def _explain_rollback(state: SwarmSnapshot, service: SwarmService) -> list[Servi
     """Return why the Swarm has recently rolled an update back, if it has."""
     completed_at = service.update_completed_at
     is_over = service.update_state == "rollback_completed"
-    if is_over and state.now - completed_at > ROLLBACK_SHOWN_S:
+    if is_over and state.ages.of(completed_at) > ROLLBACK_SHOWN_S:
         return []
     started_at = service.update_started_at
     ended = [

@@ -10,7 +10,6 @@ from string import Template
 from typing import Any
 
 from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
-from nodeagent.agent.features.service_failures.tasks import STABLE_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.facts import innermost_error
@@ -25,6 +24,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import Fix, node_place
+from nodeagent.shared.service_state import LONG_RUN_S
 from nodeagent.shared.swarm_listing import SwarmListing
 
 DIAGNOSE = "nodeagent diagnose"
@@ -221,7 +221,7 @@ def can_roll_back(swarm: SwarmListing, service: SwarmService, now: float) -> boo
     if now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
         return False
     current = filter(service.is_current, swarm.tasks_of(service))
-    if any(task.has_run and task.lifetime_s > STABLE_S for task in current):
+    if any(task.has_run and task.lifetime_s > LONG_RUN_S for task in current):
         return False
     earlier = [task for task in swarm.tasks_of(service) if task.template.is_same_as(previous)]
     if any(map(swarm.is_running, earlier)):

@@ -50,7 +50,7 @@ from nodeagent.shared.findings import Check, Facts, Finding, failure, note, post
 from nodeagent.shared.fixes import Fixes
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import count_noun
-from nodeagent.shared.service_state import states_of
+from nodeagent.shared.service_state import ServiceState, may_complete, states_of
 from nodeagent.shared.swarm_listing import SwarmListing
 
 if TYPE_CHECKING:
@@ -184,6 +184,21 @@ def list_services(context: Context) -> list[SwarmService] | None:
     return None
 
 
+def _read_listing(context: Context) -> SwarmListing:
+    """Return the whole Swarm on a manager; without nodes if it could not be read completely."""
+    services = context.cached(list_services) or ()
+    all_tasks = [SwarmTask(each) for each in context.cached(list_tasks)]
+    has_tasks = any(service.desired_tasks for service in services)
+    is_complete = bool(services) and (bool(all_tasks) or not has_tasks)
+    nodes = try_engine_query(context, "/nodes") if is_complete else None
+    return SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
+
+
+def _read_states(context: Context) -> dict[str, ServiceState]:
+    swarm = context.cached(_read_listing)
+    return states_of(swarm, context.probes.clock()["now"]) if swarm.nodes else {}
+
+
 def _read_record(context: Context) -> FailureRecord:
     """Return the servers' record; one that has expired is returned without its failures."""
     if context.spec is None:
@@ -232,30 +247,27 @@ def _known(
     context: Context, services: Sequence[SwarmService], failures: Sequence[ServiceFailure]
 ) -> list[KnownService]:
     """A service that has done its work counts as a job: no task of it is to be waited for."""
-    now = context.probes.clock()["now"]
-    listed = context.cached(list_tasks)
-    nodes = try_engine_query(context, "/nodes") if listed else None
-    all_tasks = [SwarmTask(each) for each in listed]
-    swarm = SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
-    states = states_of(swarm, now) if nodes else {}
-    replaced = _replaced_tasks(swarm, now - REPLACED_WITHIN_S)
+    states = context.cached(_read_states)
+    since = context.probes.clock()["now"] - REPLACED_WITHIN_S
+    replaced = _replaced_tasks(context.cached(_read_listing), since)
     unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
     # The state of a rollback stays until the next update, but its warning only for an hour.
     warned = {each.service for each in failures if each.severity == "warn"}
     known = []
     for each in services:
-        lacks_tasks = each.running_tasks < each.desired_tasks
-        is_job = each.is_job or (
-            lacks_tasks and each.name not in unsettled and tasks.may_complete(each)
-        )
+        state = states.get(each.id)
+        is_awaited = state.is_awaited if state else each.name in unsettled or not may_complete(each)
+        desired: int | None = each.desired_tasks
+        if each.is_job or (each.running_tasks < each.desired_tasks and not is_awaited):
+            desired = None if may_complete(each) else each.running_tasks
         is_rolled_back = each.was_rolled_back_by_swarm and each.name in warned
         service = KnownService(
             name=each.name,
             stack=each.stack,
             running=each.running_tasks,
-            desired=None if is_job else each.desired_tasks,
+            desired=desired,
             replaced_on=replaced.get(each.id, []),
-            waits_for=states[each.id].reason if each.id in states and not is_job else "",
+            waits_for=state.reason if state and is_awaited else "",
             has_failed_update=each.is_paused or is_rolled_back,
         )
         known.append(service)
@@ -293,7 +305,11 @@ def _explain(
     context: Context, services: Sequence[SwarmService], record: FailureRecord
 ) -> list[ServiceFailure]:
     """Explain the Swarm's failures, with the reports that the agents have asked for."""
-    suspects = tasks.select_suspects(services, record.service_names, trusts_global_counts=True)
+    states = context.cached(_read_states).values()
+    not_up = {each.name for each in states if each.state in ("starting", "failing")}
+    suspects = tasks.select_suspects(
+        services, {*record.service_names, *not_up}, trusts_global_counts=True
+    )
     if not suspects:
         return []
     from nodeagent.agent.features.service_failures import publish

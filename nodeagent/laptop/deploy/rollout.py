@@ -11,7 +11,7 @@ from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.service_state import ServiceState
+from nodeagent.shared.service_state import ServiceState, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
 
 # How long a service may keep failing. Tasks that exit may need another service, so their time
@@ -50,15 +50,14 @@ class StackRollout:
         return [each for each in self.outcomes.values() if each.state != "done"]
 
     def update(self, listing: SwarmListing, states: dict[str, ServiceState], now_s: float) -> None:
-        services = {service.name: service for service in listing.services}
         ready = {node.id for node in listing.nodes if node.state == "ready"}
         outcomes = []
         for name in self.names:
-            service = services.get(name)
+            service = listing.by_name.get(name)
             if service is None:
                 outcomes.append(ServiceOutcome(name, "failed", "it has been removed"))
                 continue
-            tasks = [task for task in listing.tasks if task.service_id == service.id]
+            tasks = listing.tasks_of(service)
             outcome = self._judge(service, tasks, states.get(service.id))
             stopping = [t for t in tasks if t.state == "running" and not t.is_wanted]
             # A pending task may need the port or the memory of one that is stopping.
@@ -88,15 +87,17 @@ class StackRollout:
             self._troubled_since_s.pop(outcome.name, None)
         return outcome
 
+    def _last_failure(self, service: SwarmService, tasks: Sequence[SwarmTask]) -> SwarmTask | None:
+        failures = [each for each in tasks if each.has_ended and each.id not in self.earlier_tasks]
+        if may_complete(service):
+            failures = [task for task in failures if task.state != "complete"]
+        return max(failures, key=lambda task: (task.version, task.updated_at), default=None)
+
     def _judge(
         self, service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None
     ) -> ServiceOutcome:
         name = service.name
-        failures = [each for each in tasks if each.has_ended and each.id not in self.earlier_tasks]
-        if service.is_job:
-            tasks = [task for task in tasks if task.job_iteration == service.job_iteration]
-            failures = [task for task in failures if task in tasks and task.state != "complete"]
-        failure = max(failures, key=lambda task: task.updated_at, default=None)
+        failure = self._last_failure(service, tasks)
         reason = (safe_line(failure.error) or "its task has exited") if failure else ""
         # Every deployment resets the state of the update, so this is the state of ours.
         if service.update_state == "rollback_started":
@@ -109,8 +110,10 @@ class StackRollout:
             != service.template.container
         ):
             return ServiceOutcome(name, "failed", "another command has changed it meanwhile")
-        if state.state == "up" if state else _has_succeeded(service, tasks):
-            return ServiceOutcome(name, "done", "up" if state else "succeeded")
+        if state is None and _has_succeeded(service, tasks):
+            return ServiceOutcome(name, "done", "succeeded")
+        if state and not state.is_awaited:
+            return ServiceOutcome(name, "done", state.reason or "up")
         previous = self.outcomes.get(name)
         is_new = failure and not (previous and previous.task and previous.task.id == failure.id)
         if failure and service.is_job and service.template.restart_condition == "none":

@@ -326,6 +326,7 @@ class SwarmTask(JsonView):
     """
 
     id = text("ID")
+    version = number("Version.Index")  # it grows with each write, whatever the clocks do
     service_id = text("ServiceID")
     slot = number("Slot")  # which replica it is; the task that replaces it has the same slot
     job_iteration = number("JobIteration.Index")

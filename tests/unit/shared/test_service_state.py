@@ -25,14 +25,27 @@ def ago(seconds: float) -> str:
     return datetime.fromtimestamp(NOW - seconds, timezone.utc).isoformat()
 
 
-def service(update: str = "", template: Any = TEMPLATE, *, is_global: bool = False) -> SwarmService:
-    mode: Any = {"Global": {}} if is_global else {"Replicated": {"Replicas": 1}}
+def service(
+    update: str = "",
+    template: Any = TEMPLATE,
+    *,
+    is_global: bool = False,
+    replicas: int = 1,
+    has_port: bool = False,
+) -> SwarmService:
+    mode: Any = {"Global": {}} if is_global else {"Replicated": {"Replicas": replicas}}
     spec = {"Name": "web", "Mode": mode, "TaskTemplate": template}
+    spec["EndpointSpec"] = {"Ports": [{"TargetPort": 80}] * has_port}
     return SwarmService({"ID": "web", "Spec": spec, "UpdateStatus": {"State": update}})
 
 
 def task(
-    state: str = "running", since: int = 600, *, lived: int = 1, template: Any = TEMPLATE
+    state: str = "running",
+    since: int = 600,
+    *,
+    lived: int = 1,
+    template: Any = TEMPLATE,
+    **keys: Any,
 ) -> SwarmTask:
     has_ended = state in ("failed", "complete")
     return SwarmTask(
@@ -40,12 +53,34 @@ def task(
         | {"CreatedAt": ago(since + lived), "UpdatedAt": ago(since)}
         | {"DesiredState": "shutdown" if has_ended else "running"}
         | {"Status": {"State": state, "Message": "started", "Err": "exit 1" * (state == "failed")}}
+        | keys
     )
+
+
+def with_tasks(
+    template: Any, *tasks: SwarmTask, **options: Any
+) -> tuple[SwarmService, list[SwarmTask]]:
+    """Return a service and these tasks, all with this template."""
+    own = [SwarmTask(each.data | {"Spec": template}) for each in tasks]
+    return service(template=template, **options), own
+
+
+def restarting(condition: str = "any", delay_s: int = 5, check: str = "", **policy: int) -> Any:
+    container = {"Image": "web:2", "Healthcheck": {"Test": [check]} if check else None}
+    restarts = {"Condition": condition, "Delay": delay_s * 10**9, **policy}
+    return {"ContainerSpec": container, "RestartPolicy": restarts}
+
+
+def only_on(constraint: str) -> Any:
+    return {**TEMPLATE, "Placement": {"Constraints": [constraint]}}
 
 
 ONE_SHOT = {**TEMPLATE, "RestartPolicy": {"Condition": "none"}}
 PERIODIC = {**TEMPLATE, "RestartPolicy": {"Delay": 3600 * 10**9}}
 RAN = task("complete", template=PERIODIC)
+DONE, NEXT = task("complete"), task("ready", 599, DesiredState="ready")
+UNPLACED = task("pending", 500, NodeID="", Status={"State": "pending", "Err": "no suitable node"})
+FUTURE = -3600
 CASES = {
     "has run for long": (service(), [task()], "up"),
     "has just started": (service(), [task(since=3)], "settling"),
@@ -69,6 +104,79 @@ CASES = {
     "keeps exiting with 0": (service(), [task("complete", 2), task("ready", 2)], "failing"),
     "works in batches": (service(), [task("complete", 20, lived=25), task(since=15)], "up"),
     "is global, and lacks a node": (service(is_global=True), [task()], "starting"),
+    "has no replicas": (service(replicas=0), [], "idle"),
+    "is global, and matches no node": (*with_tasks(PINNED, is_global=True), "failing"),
+    "is global, and for Windows": (
+        *with_tasks(only_on("node.platform.os==windows"), is_global=True),
+        "idle",
+    ),
+    "is global, and misspells Linux": (
+        *with_tasks(only_on("node.platform.os==linx"), is_global=True),
+        "failing",
+    ),
+    "has a port, and has exited": (
+        *with_tasks(restarting("on-failure"), DONE, has_port=True),
+        "failing",
+    ),
+    "has a health check, and has exited": (
+        *with_tasks(restarting("on-failure", check="CMD"), DONE),
+        "failing",
+    ),
+    "has a port, and is never restarted": (*with_tasks(ONE_SHOT, DONE, has_port=True), "failing"),
+    "has turned its health check off": (
+        *with_tasks(restarting(delay_s=30, check="NONE"), DONE, NEXT),
+        "up",
+    ),
+    "has a port, and backs off": (
+        *with_tasks(restarting(delay_s=120), DONE, NEXT, has_port=True),
+        "failing",
+    ),
+    "opens a port once an hour": (*with_tasks(PERIODIC, DONE, NEXT, has_port=True), "up"),
+    "has used up its runs": (*with_tasks(restarting(delay_s=30, MaxAttempts=1), DONE), "failing"),
+    "has no node for its next run": (*with_tasks(PERIODIC, DONE, UNPLACED), "failing"),
+    "was started again, and has no node": (*with_tasks(ONE_SHOT, DONE, UNPLACED), "failing"),
+    "has succeeded only in a replica that was scaled away": (
+        *with_tasks(PERIODIC, task("failed", 700), NEXT, task("complete", Slot=2)),
+        "failing",
+    ),
+    "has succeeded in each replica, in one after a failure": (
+        *with_tasks(
+            restarting("on-failure"),
+            task("complete", Slot=2),
+            task("failed", 500),
+            task("complete", 400),
+            replicas=2,
+        ),
+        "up",
+    ),
+    "crashes every five minutes": (
+        service(),
+        [*(task("failed", at, lived=300) for at in (700, 400, 100)), task(since=95)],
+        "starting",
+    ),
+    "crashed at its start, and once much later": (
+        service(),
+        [task("failed", 607), task("failed", 600), task("failed", 20, lived=580), task(since=15)],
+        "up",
+    ),
+    "was started before the clock was set back": (service(), [task(since=FUTURE)], "up"),
+    "has just started, by its node's clock": (
+        service(),
+        [task(since=FUTURE, Status={"State": "running", "Timestamp": ago(3)})],
+        "settling",
+    ),
+    "has failed since the clock was set back": (
+        *with_tasks(ONE_SHOT, task("complete", FUTURE), task("failed", 2)),
+        "failing",
+    ),
+    "has succeeded since the clock was set back": (
+        *with_tasks(
+            ONE_SHOT,
+            task("failed", FUTURE, Version={"Index": 1}),
+            task("complete", Version={"Index": 2}),
+        ),
+        "up",
+    ),
 }
 
 
@@ -93,6 +201,23 @@ def test_the_task_of_a_node_that_was_away_proves_nothing_yet(
     )
 
 
+@pytest.mark.parametrize(
+    ("state", "availability", "expected"),
+    [
+        ("ready", "drain", "idle"),
+        ("ready", "pause", "idle"),
+        ("unknown", "active", "starting"),
+        ("down", "active", "failing"),
+    ],
+)
+def test_a_global_service_without_a_task_on_its_only_node(
+    state: str, availability: str, expected: str
+) -> None:
+    node = SwarmNode("alder", "alder", "worker", state, availability)
+    judged = service(template=only_on("node.id==alder"), is_global=True)
+    assert states_of(SwarmListing([judged], [], [node, BIRCH]), NOW)["web"].state == expected
+
+
 def test_a_task_that_has_ended_with_its_engine_has_not_crashed() -> None:
     returned = SwarmNode("alder", "alder", "worker", "ready", updated_at=NOW - 21)
     tasks = [task("failed", 20, lived=90), task(since=15)]
@@ -110,6 +235,27 @@ def wait(tasks: list[SwarmTask], now: float) -> tuple[list[str], float]:
 
 def test_a_leader_whose_clock_is_ahead_does_not_prolong_the_wait() -> None:
     assert wait([task(since=0)], NOW - 3600) == ([], service_state.STABLE_S)
+
+
+def test_another_timestamp_in_the_future_does_not_shorten_the_wait() -> None:
+    other = task(since=FUTURE, ServiceID="other")
+    assert wait([task(since=0), other], NOW) == ([], service_state.STABLE_S)
+
+
+@pytest.mark.parametrize("leader_ahead_s", [3600, -3600])
+def test_a_task_that_keeps_being_replaced_is_not_up_by_any_clock(leader_ahead_s: int) -> None:
+    clock = FakeClock()
+    began = clock.monotonic()
+
+    def read() -> tuple[SwarmListing, float]:
+        second = int(clock.monotonic() - began)
+        current = task(
+            "running" if second else "starting", -leader_ahead_s - second // 5 * 5 - bool(second)
+        )
+        return SwarmListing([service()], [current], [ALDER]), NOW + second
+
+    states = {states["web"].state for _, states, _ in service_state.watch(read, clock, 30)}
+    assert states == {"starting", "settling"}
 
 
 def test_the_wait_for_a_service_that_keeps_failing_ends_early() -> None:

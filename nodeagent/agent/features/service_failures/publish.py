@@ -39,17 +39,20 @@ from nodeagent.agent.features.service_failures.tasks import (
     list_services,
     read_swarm_state,
     select_suspects,
-    unresolved_failures,
-    waits_for_next_period,
 )
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
+from nodeagent.shared.service_state import (
+    LOOP_LENGTH,
+    state_of,
+    unresolved_failures,
+    waits_for_next_period,
+)
 
 log = logging.getLogger(__name__)
 
@@ -295,25 +298,24 @@ def _progress(service: SwarmService) -> tuple[object, ...]:
 # -- Symptoms
 
 USUAL_START_S = 20.0  # `diagnose` does not report a younger task that has no error
-LOOP_LENGTH = 3  # more consecutive failures do not change the explanation
 
 
 def looks_healthy(state: SwarmSnapshot, service: SwarmService) -> bool:
     """Whether each replica is running or starting normally, so there is nothing to explain."""
     slots = state.swarm.slots_of(service)
-    if service.is_global and not slots:
-        return not any(meets_constraints(service.template, node) for node in state.swarm.nodes)
+    if not service.is_job and not state_of(state.swarm, service, state.ages).is_awaited:
+        return not (service.is_paused or service.was_rolled_back_by_swarm)
     if not slots or service.is_paused or service.was_rolled_back_by_swarm:
         return False
     for slot in slots:
         is_as_usual = _runs_or_starts(state, slot[-1]) or waits_for_next_period(service, slot[-1])
-        if not is_as_usual or unresolved_failures(service, slot, state.now):
+        if not is_as_usual or unresolved_failures(state.swarm, service, slot, state.ages):
             return False
     return True
 
 
 def _runs_or_starts(state: SwarmSnapshot, task: SwarmTask) -> bool:
-    is_young = state.now - task.created_at < USUAL_START_S
+    is_young = state.ages.of_task(task) < USUAL_START_S
     return state.swarm.is_running(task) or (task.is_active and is_young and not task.error)
 
 
@@ -329,7 +331,7 @@ def _list_symptoms(state: SwarmSnapshot, services: Sequence[SwarmService]) -> se
     for service in services:
         troubles: set[Hashable] = set()  # a single value, so that a recovery is also new
         for slot in state.swarm.slots_of(service):
-            ended = unresolved_failures(service, slot, state.now)
+            ended = unresolved_failures(state.swarm, service, slot, state.ages)
             troubles.add(min(len(ended), LOOP_LENGTH) or slot[-1].error)
             symptoms.update(failure_signature(task) for task in slot if task.has_ended)
         has_recovered = is_settled(service) and troubles == {""}

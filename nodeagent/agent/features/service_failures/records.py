@@ -21,6 +21,7 @@ from nodeagent.machine.model import FileStatus, JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.kv_keys import Name, to_json
+from nodeagent.shared.service_state import Ages
 from nodeagent.shared.swarm_listing import SwarmListing
 
 EXPIRY_S = 600.0  # an older record is ignored
@@ -235,6 +236,10 @@ class SwarmSnapshot:
     reports: Mapping[str, TaskReport] = field(default_factory=dict)  # by the task's id
     # The last lines, by task id.
     log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @property
+    def ages(self) -> Ages:
+        return Ages(self.now)
 
     @cached_property
     def swarm(self) -> SwarmListing:

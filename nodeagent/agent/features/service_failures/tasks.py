@@ -1,4 +1,4 @@
-"""Reads the Swarm's services and tasks on a manager, and determines which keep failing.
+"""Reads the Swarm's services and tasks on a manager, and selects those that may be failing.
 
 Both the agent and `diagnose` use this module.
 """
@@ -14,8 +14,6 @@ from nodeagent.agent.features.service_failures.records import SwarmSnapshot
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-
-# -- Reading the Swarm
 
 #: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.
 Query = Callable[[str], Any]
@@ -99,83 +97,3 @@ def _list(query: Query, path: str, filters: JsonObject | None = None) -> list[Js
     if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):
         raise HostError("read", f"the Swarm's {path.partition('?')[0]}", "the answer is not a list")
     return objects
-
-
-# -- Crash loops
-
-STABLE_S = 900.0  # a task that ran for this long was not part of a crash loop
-LOOP_MARGIN_S = 10.0  # a task has recovered after twice its predecessors' lifetime, plus this
-LONG_DELAY_S = 60.0  # with this restart delay or more, a service is periodic, or is down
-DEFAULT_DELAY_S = 5.0  # swarmkit api/defaults/service.go
-
-
-def unresolved_failures(
-    service: SwarmService, slot: Sequence[SwarmTask], now: float
-) -> list[SwarmTask]:
-    """Return a replica's most recent consecutive failures, the newest first.
-
-    `slot` contains all of its tasks, the oldest first. The result is empty if the replica has
-    recovered, or the Swarm has given up on it.
-    """
-    ended = _recent_failures(service, slot)
-    if not ended or not any(task.is_wanted for task in slot):
-        return []
-    if slot[-1].is_active and _has_recovered(service, slot[-1], ended, now):
-        return []
-    return ended
-
-
-def waits_for_next_period(service: SwarmService, task: SwarmTask) -> bool:
-    """Whether a periodic task awaits its next run, which is a fault only after a failure."""
-    is_delayed = task.state == task.desired_state == "ready"
-    return is_delayed and _is_periodic(service)
-
-
-def may_complete(service: SwarmService) -> bool:
-    """Whether a service's spec expects its program to exit with 0."""
-    return service.is_job or service.template.restart_condition != "any" or _is_periodic(service)
-
-
-def _is_periodic(service: SwarmService) -> bool:
-    """Whether the service's restart delay is meant as a pause between runs.
-
-    A service with a published port or a health check may have a short delay only as a back-off
-    after failures.
-    """
-    template = service.template
-    has_health_check = bool(template.health_check) and template.health_check.test != ["NONE"]
-    if service.ports or has_health_check:
-        return template.restart_delay_s >= LONG_DELAY_S
-    return template.restart_delay_s > DEFAULT_DELAY_S
-
-
-def _recent_failures(service: SwarmService, slot: Sequence[SwarmTask]) -> list[SwarmTask]:
-    """Return the last tasks of a replica that have ended one after the other, the newest first."""
-    ended: list[SwarmTask] = []
-    for task in reversed(slot[:-1] if slot[-1].is_active else slot):
-        if not task.has_ended or not service.is_current(task):
-            break
-        if task.state == "complete" and may_complete(service):
-            break
-        if ended and task.lifetime_s > STABLE_S + service.template.restart_delay_s:
-            break
-        ended.append(task)
-    return ended
-
-
-def _has_recovered(
-    service: SwarmService, task: SwarmTask, ended: Sequence[SwarmTask], now: float
-) -> bool:
-    """Whether a task has got further than its predecessors, so their failures no longer matter."""
-    age_s = now - task.created_at
-    if task.state != "running":
-        return age_s > STABLE_S + service.template.restart_delay_s
-    if not any(each.has_run for each in ended[:2]):
-        return True
-    # A rejected task does not show how long the program runs.
-    if sum(each.has_run for each in ended) == 1:
-        return age_s > LOOP_MARGIN_S + service.template.restart_delay_s
-    longest_s = min(
-        max(each.lifetime_s for each in ended), STABLE_S + service.template.restart_delay_s
-    )
-    return age_s > 2 * longest_s + LOOP_MARGIN_S

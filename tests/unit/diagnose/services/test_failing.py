@@ -352,6 +352,30 @@ FAULTS: dict[str, tuple[tuple[JsonObject, ...], str, str, list[str]]] = {
         "status 0",
         [f"{UPDATE} --restart-condition any web"],
     ),
+    "a server with a health check has exited with 0, and is never restarted": (
+        (
+            service(ContainerSpec={"Healthcheck": {"Test": ["CMD"]}}, RestartPolicy=NONE),
+            task("complete"),
+        ),
+        "completed-not-restarted",
+        "condition none",
+        [f"{UPDATE} --restart-condition any web"],
+    ),
+    "no node matches a global service": (
+        (service("node.labels.edge==yes", mode=GLOBAL),),
+        "constraint",
+        "runs on no node",
+        [],
+    ),
+    "a task has been pending since before the clock was set back": (
+        (
+            service("node.labels.db==yes"),
+            task("pending", -3600, Status={"State": "pending", "Timestamp": ago(-3600)}),
+        ),
+        "constraint",
+        "runs 0 of 1",
+        [],
+    ),
     "a drain has ended it for good": (
         (service(RestartPolicy=NONE), task("shutdown")),
         "not-restarted",

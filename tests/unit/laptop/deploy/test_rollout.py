@@ -8,7 +8,15 @@ from nodeagent.laptop.deploy.rollout import StackRollout, stalled_services
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.service_state import states_of
 from nodeagent.shared.swarm_listing import SwarmListing
-from tests.unit.shared.test_service_state import ALDER, NOW, ONE_SHOT, TEMPLATE, service, task
+from tests.unit.shared.test_service_state import (
+    ALDER,
+    NOW,
+    ONE_SHOT,
+    PINNED,
+    TEMPLATE,
+    service,
+    task,
+)
 
 
 def numbered(state, number=0, **more):
@@ -61,6 +69,17 @@ CASES = {
         service(),
         lambda s: [numbered("failed"), numbered("starting" if s < 60 else "running", 1)],
         ("done", 60),
+    ),
+    "is global, and matches no node": (
+        service(template=PINNED, is_global=True),
+        lambda _: [],
+        ("failed", 10),
+    ),
+    "has no replicas": (service(replicas=0), lambda _: [], ("done", 0)),
+    "is a server that exits with 0": (
+        service(template=ONE_SHOT, has_port=True),
+        lambda _: [numbered("complete", Spec=ONE_SHOT)],
+        ("failed", 30),
     ),
     "is a job that succeeds": (job(), lambda _: [run_of_job("complete")], ("done", 0)),
     "is a job that fails": (job(ONE_SHOT), lambda _: [run_of_job("failed")], ("failed", 0)),
