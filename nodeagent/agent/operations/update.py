@@ -63,6 +63,8 @@ def _next_action(spec: NodeSpec, state: coordinator.RollingUpdateState) -> NextA
     if slot.problem:
         message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"
         return NextAction(message, UPDATE_NOW_COMMAND)
+    if message := coordinator.describe_wait(spec, state):
+        return NextAction(message)
     if slot.node:
         return NextAction(f"{slot.node} is being updated")
     if not any(report.due for report in state.reports.values()):

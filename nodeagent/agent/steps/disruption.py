@@ -2,7 +2,7 @@
 
 `agent/step_order.py` wraps the steps with `guarded`, so that no step has to remember this check. A
 step that first takes the lock or reports to another node also calls `own_objection` beforehand. A
-restart also waits for the maintenance lock.
+restart also waits for the maintenance lock, and for a move or a restore that is using the node.
 
 This module collects the facts that shared/disruption.py decides on, for the steps and for the
 commands that disrupt a node. Only a manager can list services, and only a node knows its own shared
@@ -55,6 +55,8 @@ from nodeagent.shared.disruption import (
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Grant, RestoreResult, SaveResult, VolumeReport
+from nodeagent.shared.volumes.locks import describe_use, nodes_in_use, prefixes_of_users
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -152,6 +154,34 @@ def take_lock(lock: MaintenanceLock, node: str, disruption: Disruption) -> Plan 
         return _wait_for_lock(disruption, str(others[0]))
     reason = f"take the maintenance lock, for {_DISRUPTION_NAMES[disruption]}"
     return change(TakeLock(lock.keys.restart_lock, node, lock.unchanged, reason, LOCK_TTL_S))
+
+
+def own_data_work(spec: NodeSpec, host: Host) -> str:
+    """Describe the move or restore that is using this node; "" for none. Raises HostError.
+
+    A worker cannot read the servers' records, and goes by its grant. As in `nodes_in_use`, work
+    that has failed does not count.
+    """
+    node = host.network.hostname()
+    if spec.is_server:
+        keys = KvKeys(spec.key_prefix)
+        return nodes_in_use(keys, host.consul.get(*prefixes_of_users(keys))).get(node, "")
+    grant = json_records.parse(Grant, host.files.read(paths.VOLUMES_GRANT))
+    if grant is None:
+        return ""
+    report = VolumeReport.parse(host.files.read(paths.VOLUMES_REPORT))
+    for save in grant.saves:
+        if report.saves.get(save.id, SaveResult()).state != "failed":
+            return describe_use(node, save.names, is_move=save.is_move)
+    for restore in grant.restores:
+        if report.restores.get(restore.id, RestoreResult()).state != "failed":
+            names = [volume.name for volume in restore.volumes]
+            return describe_use(node, names, is_move=restore.is_precopy)
+    return ""
+
+
+def wait_for_data_work(disruption: Disruption, work: str) -> Plan:
+    return wait(f"{_DISRUPTION_NAMES[disruption]}, which is postponed: {work}")
 
 
 def _wait_for_lock(disruption: Disruption, reason: str) -> Plan:

@@ -79,6 +79,7 @@ class RestartState:
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: MaintenanceLock
     objection: Objection | None = None  # to the restart or reboot that is due
+    data_work: str = ""  # the move or restore that is using this node, while a restart is due
     needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
     is_going_down: bool = False  # the reboot has been requested
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
@@ -96,6 +97,16 @@ class RestartState:
     def is_restart_due(self) -> bool:
         """Whether the Engine has to be restarted, or was and has yet to confirm its options."""
         return awaits_restart(self.pending)
+
+    @property
+    def waits_for_data_work(self) -> bool:
+        """Whether a move or a restore goes first.
+
+        It may depend on a repair. A command that holds the lock for this node has checked already.
+        """
+        is_repair = self.has_stale_error or bool(self.hostname.message)
+        is_ordered = any(each.is_command and each.node == self.node for each in self.lock.holders)
+        return bool(self.data_work) and not (is_repair or is_ordered)
 
     @property
     def disruption(self) -> Disruption:
@@ -133,7 +144,11 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         state = replace(state, drain=_observe_drain(spec, host, state))
     if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
         return state
-    return replace(state, objection=disruption.own_objection(spec, host, state.disruption))
+    return replace(
+        state,
+        objection=disruption.own_objection(spec, host, state.disruption),
+        data_work=disruption.own_data_work(spec, host) if info is not None else "",
+    )
 
 
 def _observe_drain(spec: NodeSpec, host: Host, state: RestartState) -> OwnDrain:
@@ -193,14 +208,8 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
 
 
 def _restart_under_lock(state: RestartState) -> Plan:
-    if state.objection:  # before the lock is taken, so that other nodes can have it
-        request = DrainRequest.parse(state.drain.request.value)
-        if request and request.is_for_restart:
-            key = state.lock.keys.drain_request(state.node)
-            return change(
-                DeleteKeys((key,), "end this node's drain, since its restart has to wait")
-            )
-        return disruption.postponed(state.disruption, state.objection)
+    if state.objection or state.waits_for_data_work:
+        return _postpone(state)
     if plan := disruption.take_lock(state.lock, state.node, state.disruption) or _request_drain(
         state
     ):
@@ -209,6 +218,19 @@ def _restart_under_lock(state: RestartState) -> Plan:
     if state.needs_reboot:
         return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
     return change(RestartUnit(paths.ENGINE_UNIT, state.restart_reason, session))
+
+
+def _postpone(state: RestartState) -> Plan:
+    """Wait without taking the lock, so that other nodes can have it."""
+    request = DrainRequest.parse(state.drain.request.value)
+    if request and request.is_for_restart:
+        key = state.lock.keys.drain_request(state.node)
+        return change(DeleteKeys((key,), "end this node's drain, since its restart has to wait"))
+    if state.objection:
+        return disruption.postponed(state.disruption, state.objection)
+    if session := state.lock.entry.held_by(state.node):  # the move may be waiting for the lock
+        return change(ReleaseLock(state.lock.keys.restart_lock, session))
+    return disruption.wait_for_data_work(state.disruption, state.data_work)
 
 
 def release_lock(_spec: NodeSpec, state: RestartState) -> Plan:

@@ -204,6 +204,11 @@ class KvKeys:
         return f"{self.prefix}maintenance/services"
 
     @property
+    def services_before_update(self) -> str:
+        """The services that were up when the current update slot began."""
+        return f"{self.prefix}maintenance/update"
+
+    @property
     def unfinished_reboot(self) -> str:
         """The nodes that `reboot` has yet to bring back."""
         return f"{self.prefix}maintenance/reboot"

@@ -4,6 +4,7 @@
 - `UpdateReport`: what a node reports of that to the servers, in Consul at `nodes/NODE/updates`.
 - `UpdateSlot`: which node is being updated, at `worker/updates`, where only servers can write.
   All workers read it, so it quotes no error.
+- `ServicesBeforeUpdate`: what that slot has to wait for, at `maintenance/update`.
 
 Each is JSON. Root on a worker can write anything into that worker's report, so its texts are cut to
 a few short lines when it is read.
@@ -127,7 +128,7 @@ class UpdateSlot:
     - "": the slot is free.
     - `drain`: the node's tasks are moved to other nodes.
     - `update`: the node updates itself, and reboots if necessary.
-    - `return`: the node's availability is restored, and the services regain their missing tasks.
+    - `return`: the node's availability is restored, and the services come up again.
     - `failed`: no other node is updated until an operator requests updates again.
     """
 
@@ -136,7 +137,7 @@ class UpdateSlot:
     phase: str = ""  # not a Literal: an unknown phase of a newer release must not free the slot
     since: float = 0.0  # when the slot began, in s since 1970
     availability: str = ""  # the Swarm availability to restore; "": the node is not drained
-    # In the Swarm, when the slot began.
+    # In the Swarm, when the slot began. A server of 0.5.0 ends the slot by this number alone.
     missing_tasks: Annotated[int, json_records.Key("lacking")] = 0
     problem: Annotated[str, json_records.Key("trouble")] = ""  # why no other node is updated
     requests: Mapping[str, str] = field(default_factory=dict)  # those accepted, by node
@@ -154,6 +155,18 @@ class UpdateSlot:
     def parse(cls, text: str) -> UpdateSlot:
         """Read what `dump` returned, in any release; anything else counts as a free slot."""
         return json_records.parse(cls, text) or cls()
+
+
+@frozen_dataclass
+class ServicesBeforeUpdate:
+    """The services that were up when a slot began.
+
+    They have a key of their own, because a server of an earlier release would drop them from the
+    slot when it takes over.
+    """
+
+    slot_number: int
+    service_ids: tuple[str, ...]
 
 
 def _short_line(text: str) -> str:

@@ -12,7 +12,7 @@ other, and waits.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -216,6 +216,11 @@ def prefixes_of_users(keys: KvKeys) -> tuple[str, ...]:
     return keys.data_locks, keys.volume_restore("")
 
 
+def describe_use(node: str, volumes: Iterable[str], *, is_move: bool) -> str:
+    work = f"{'move' if is_move else 'restore'} of {' and '.join(volumes)}"
+    return one_line(f"the {work} is using {node}")
+
+
 def nodes_in_use(keys: KvKeys, entries: Entries) -> dict[str, str]:
     """Return a message for each node that a move or a restore is using, by the node's name.
 
@@ -225,9 +230,8 @@ def nodes_in_use(keys: KvKeys, entries: Entries) -> dict[str, str]:
     messages = {}
     for restore in records_below(entries, keys.volume_restore(""), VolumeRestore):
         if restore.is_running and not restore.error:
-            work = f"{'move' if restore.is_move else 'restore'} of {' and '.join(restore.names)}"
             for node in filter(None, (restore.node, restore.source)):
-                messages[node] = one_line(f"the {work} is using {node}")
+                messages[node] = describe_use(node, restore.names, is_move=restore.is_move)
     for claim in claims_in(keys, entries):
         for node in claim.nodes:
             messages[node] = one_line(f"{claim} is using {node}")

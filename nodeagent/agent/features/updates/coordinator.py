@@ -5,12 +5,13 @@ follows from the state in Consul and in the Swarm, so another server can take ov
 
 No node gets the slot while another node is down, so an update never takes a second node out of
 service. A node whose services could lose their data is skipped, and reports that in its status.
+A node that a move or a restore is using is skipped until that has ended.
 
 A slot goes through these phases:
 
 - `drain`: the step `drain` moves the node's tasks away, unless the updates stop no container.
 - `update`: the node updates itself, and reports when it has finished.
-- `return`: the node's availability is restored, and the services regain all the tasks they had.
+- `return`: the node's availability is restored, and the services that were up come up again.
 - `failed`: no other node gets the slot until updates are requested again. A node that is ready and
   has nothing due may still be broken: apt counts a package that it could not configure as up to
   date.
@@ -28,22 +29,31 @@ from nodeagent.agent.features.updates.due import choose_release
 from nodeagent.agent.features.updates.window import is_window_open
 from nodeagent.agent.steps import acting_server, swarm_mode
 from nodeagent.agent.steps.disruption import swarm_local_data
+from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption, swarm_nodes
+from nodeagent.shared.findings import join_first
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.drain_records import UPDATE, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import (
     FORCED_SUFFIX,
+    ServicesBeforeUpdate,
     UpdateReport,
     UpdateSlot,
 )
+from nodeagent.shared.service_state import ServiceState, states_of
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.spec.spec import NodeSpec
 
 WINDOW_DELAY_S = 90  # for all nodes to notice the open window, so that workers go first
 OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and two reboots
+MAX_NAMES = 5  # of services in one message
 
 
 @frozen_dataclass
@@ -57,6 +67,8 @@ class RollingUpdateState:
     reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
     tasks: int = 0  # left on the node that has the slot
     missing_tasks: int = 0  # of all the Swarm's services
+    services: Mapping[str, ServiceState] = field(default_factory=dict)  # by their ids
+    in_use: Mapping[str, str] = field(default_factory=dict)  # see `nodes_in_use`
     local_data: tuple[
         disruption.LocalData, ...
     ] = ()  # only while a node holds the slot, or is due for it
@@ -104,9 +116,12 @@ def observe_cluster(
         slot=UpdateSlot.parse(slot_entry.value),
         lock=MaintenanceLock.among(keys, cluster.entries),
         reports=reports,
+        in_use=nodes_in_use(keys, cluster.entries),
     )
     if is_classic or not (state.slot.node or _due_nodes(spec, state)):
         return state
+    if state.slot.phase in ("", "return"):
+        state = replace(state, services=states_of(SwarmListing.read(host), state.now))
     entry = state.slot_node_entry
     return replace(
         state,
@@ -173,7 +188,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
         return
     if awaited_before_next_slot(spec, state):
         return
-    node = due_nodes[0]
+    node = _next_node(spec, state)
     report = state.reports[node]
     entry = state.swarm_entry(node)
     slot = replace(
@@ -190,7 +205,18 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
         problem="",
         is_forced=_is_forced(state, node),
     )
-    yield _write_slot(spec, state, slot, f"give {node} the update slot")
+    keys = state.lock.keys
+    up_ids = tuple(sorted(id_ for id_, each in state.services.items() if each.has_its_tasks))
+    before = json_records.dump(ServicesBeforeUpdate(slot.number, up_ids))
+    # A command that takes its lock after this transaction sees the slot, and waits.
+    no_new_lock = state.cluster.entry(keys.data_lock_serial).unchanged(keys.data_lock_serial)
+    ops = no_new_lock, Op("set", keys.services_before_update, before)
+    yield _write_slot(spec, state, slot, f"give {node} the update slot", *ops)
+
+
+def _next_node(spec: NodeSpec, state: RollingUpdateState) -> str:
+    """Return the first due node that no move or restore is using; else the first due node."""
+    return min(_due_nodes(spec, state), key=lambda node: node in state.in_use)
 
 
 def _is_check_outstanding(state: RollingUpdateState) -> bool:
@@ -251,11 +277,26 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
         return f"{', '.join(away)} to be back"
     if state.lock.entry.session:
         return f"{state.lock.holders[0].node} to be in service again"
-    first = _due_nodes(spec, state)[0]
+    first = _next_node(spec, state)
+    if first in state.in_use:
+        return state.in_use[first]
     if first not in cluster.passing:
         return f"{first} to be ready"
     objection = _objection_to_update(spec, state, first)
     return objection.message if objection else ""
+
+
+def describe_wait(spec: NodeSpec, state: RollingUpdateState) -> str:
+    """Return a message if updates wait for services, a move or a restore; otherwise ""."""
+    slot = state.slot
+    if slot.phase == "return" and (names := _awaited_services(state)):
+        return one_line(
+            f"{slot.node} is updated, and these services are not up: {join_first(names, MAX_NAMES)}"
+        )
+    if slot.node or not _due_nodes(spec, state):
+        return ""
+    work = state.in_use.get(_next_node(spec, state))
+    return f"updates are waiting, because {work}" if work else ""
 
 
 # -- Phases of a slot
@@ -283,7 +324,8 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
 def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
     slot = state.slot
-    if _objection_to_update(spec, state, slot.node):  # new since the slot began
+    # Either is new since the slot began. A move may be waiting for the slot, so it is given back.
+    if slot.node in state.in_use or _objection_to_update(spec, state, slot.node):
         yield end_slot(spec, state)
         return
     entry = state.slot_node_entry
@@ -328,18 +370,35 @@ def _fail_slot(spec: NodeSpec, state: RollingUpdateState, cause: str) -> Change:
 
 
 def _advance_return_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Restore the node's availability, and end the slot once the services have their tasks."""
+    """Restore the node's availability, and end the slot once the services are up again."""
     changes = list(_undo_legacy_drain(state))
     if changes:
         yield from changes
         return
-    if _is_back(state) and state.missing_tasks <= state.slot.missing_tasks:
+    if _is_back(state) and not _awaited_services(state):
         yield end_slot(spec, state)
         return
-    problem = (
-        f"{state.slot.node} is updated, and the Swarm's services lack {state.missing_tasks} tasks"
-    )
+    problem = describe_wait(spec, state) or f"{state.slot.node} is updated, but is not ready"
     yield from _report_if_overdue(spec, state, problem)
+
+
+def _awaited_services(state: RollingUpdateState) -> list[str]:
+    """Return the names of the services that have to come up before the slot ends.
+
+    These are the services that were up when it began. If more tasks are missing than at that time,
+    the others count too: a service that lacked one task must not lose another with each node.
+    """
+    not_up = {id_: each for id_, each in state.services.items() if each.is_awaited}
+    text = state.cluster.entry(state.lock.keys.services_before_update).value
+    before = json_records.parse(ServicesBeforeUpdate, text)
+    ids: Collection[str]
+    if state.missing_tasks > state.slot.missing_tasks:
+        ids = not_up.keys()
+    elif before is not None and before.slot_number == state.slot.number:
+        ids = before.service_ids
+    else:  # a server of an earlier release has begun the slot
+        ids = [id_ for id_, each in not_up.items() if each.has_its_tasks]
+    return sorted(each.name for id_, each in not_up.items() if id_ in ids)
 
 
 def _is_back(state: RollingUpdateState) -> bool:
@@ -375,16 +434,20 @@ def _undo_legacy_drain(state: RollingUpdateState) -> Iterator[Change]:
 
 def end_slot(spec: NodeSpec, state: RollingUpdateState) -> Change:
     slot = replace(state.slot, node="", phase="", availability="", problem="")
-    return _write_slot(spec, state, slot, f"end the update slot of {state.slot.node}")
+    forget = Op("delete", state.lock.keys.services_before_update)
+    return _write_slot(spec, state, slot, f"end the update slot of {state.slot.node}", forget)
 
 
 # -- Helpers
 
 
-def _write_slot(spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str) -> Change:
+def _write_slot(
+    spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str, *ops: Op
+) -> Change:
+    """Return the change that writes the slot, in one transaction with `ops`."""
     key, lock = KvKeys(spec.key_prefix).update_slot, state.lock
     checks = lock.checks_for_slot if slot.node else ()
-    return UpdateRecord(key, slot.dump(), lock.slot_entry.index, reason, checks)
+    return UpdateRecord(key, slot.dump(), lock.slot_entry.index, reason, (*checks, *ops))
 
 
 def _open_requests(state: RollingUpdateState, node: str) -> list[str]:

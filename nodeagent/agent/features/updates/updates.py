@@ -327,6 +327,8 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     if state.job.check_error:
         messages = [f"none is known: {state.job.check_error}"]
     notice = f"updates have stopped: {slot.problem}" if slot.problem else ""
+    if state.rollout is not None and not notice:
+        notice = coordinator.describe_wait(spec, state.rollout)
     if state.objection:
         notice = f"its updates are postponed: {state.objection.summary}"
     if notice:

@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,10 +20,13 @@ from nodeagent.agent.features.updates import coordinator, updates
 from nodeagent.agent.features.updates.updates import EXCLUSION_FILES, STEP, UpdatesState
 from nodeagent.agent.operations import update
 from nodeagent.commands import update as update_verb
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine.linux.apt_protocol import Upgrade
-from nodeagent.machine.model import Entry, Unit
+from nodeagent.machine.model import Entry, Op, Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import (
     NEVER_RUN,
     UpdateJobState,
@@ -30,11 +34,14 @@ from nodeagent.shared.records.update_records import (
     UpdateSlot,
 )
 from nodeagent.shared.reports.update_list import update_list_text
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locks import Claim
 from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import Machine, World, made_once, make_spec
+from tests.unit.shared.test_service_state import NOW, service, task
 
 ENGINE = Upgrade("docker.io", "28.1.5", "28.5.2", is_security=False)
 BUS = Upgrade("dbus", "1.16.1", "1.16.2", is_security=True)
@@ -44,6 +51,7 @@ EDITOR = Upgrade("vim", "9.0", "9.1", is_security=False)
 OPEN, CLOSED = "22:00-23:00", "23:00-23:30"
 ORDER = ["worker21", "worker22", "server12", "server13", "server11"]  # server11 leads the Swarm
 MAX_ROUNDS = 60
+KEYS = KvKeys("nodeagent/demo/")
 
 
 @made_once
@@ -312,7 +320,7 @@ def test_a_node_whose_clock_is_wrong_waits_for_its_own() -> None:
     assert left == ["worker21"]
 
 
-def test_the_next_phase_of_an_update_waits_for_the_tasks() -> None:
+def test_the_next_phase_of_an_update_waits_for_the_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     """For those of the drained node to end, and for the services to have all theirs again."""
     world = updated_cluster()
     make_due(world, ENGINE)
@@ -324,11 +332,104 @@ def test_the_next_phase_of_an_update_waits_for_the_tasks() -> None:
     assert swarm.drained == {"worker21"}
     swarm.tasks.clear()
     swarm.lacking = 2
+    list_services(world, monkeypatch, web="pending")
     for _ in rounds(world, 10):
         assert slot(world).node == "worker21"
     assert slot(world).phase == "return"
     swarm.lacking = 0
     assert run_until_updated(world) == ORDER[1:]
+
+
+def list_services(world: World, monkeypatch: pytest.MonkeyPatch, **states: str) -> None:
+    """Let the Swarm list these services, each with one task: `new` has only just started."""
+    nodes = world.machines["server11"].host.engine.swarm_nodes()
+
+    def read(host: Host) -> SwarmListing:
+        services, tasks = [], []
+        for name, state in states.items():
+            services.append(SwarmService({"ID": name, "Spec": service().spec | {"Name": name}}))
+            age_s = NOW - host.clock.now() + (1 if state == "new" else 600)
+            status = "running" if state == "new" else state
+            tasks.append(task(status, int(age_s), ServiceID=name, NodeID=nodes[0].id))
+        return SwarmListing(services, tasks, nodes)
+
+    monkeypatch.setattr(coordinator, "SwarmListing", Mock(read=read))
+
+
+def run_until_phase(world: World, phase: str) -> None:
+    assert any(slot(world).phase == phase for _ in rounds(world))
+
+
+def what_update_prints(world: World) -> str:
+    server = world.machines["server11"]
+    return update.read(server.spec, server.host).next_action.message
+
+
+@pytest.mark.parametrize(("state", "began_by"), [("new", ""), ("failed", ""), ("new", "0.5.0")])
+def test_a_slot_ends_only_when_the_services_that_were_up_are_up_again(
+    state: str, began_by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The number of missing tasks stays the same, and a service that was down does not matter."""
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    list_services(world, monkeypatch, web="running", broken="failed")
+    run_until_phase(world, "update")
+    if began_by:
+        del world.kv[KEYS.services_before_update]
+    list_services(world, monkeypatch, web=state, broken="failed")
+    for _ in rounds(world, 10):
+        assert slot(world).node == "worker21"
+    assert what_update_prints(world) == "worker21 is updated, and these services are not up: web"
+    list_services(world, monkeypatch, web="running", broken="failed")
+    assert run_until_updated(world) == ORDER[1:]
+    assert KEYS.services_before_update not in world.kv
+
+
+def lock_for_move(world: World, *nodes: str) -> str:
+    """Take the lock as `move` does before it looks at the slot; return its session."""
+    consul = world.machines["server12"].host.consul
+    session = consul.create_session("move", 86400)
+    claim = json_records.dump(Claim("move db", "ann", nodes=nodes))
+    lock = Op("lock", f"{KEYS.data_locks}{session}", claim, session=session)
+    assert consul.transact(Op("set", KEYS.data_lock_serial, session), lock)
+    return session
+
+
+def test_a_node_that_a_move_is_using_is_updated_afterwards() -> None:
+    world = updated_cluster(CLOSED)
+    make_due(world, ENGINE)
+    session, server = lock_for_move(world, "worker21"), world.machines["server11"]
+    request_updates(server)
+    for _ in rounds(world):
+        assert slot(world).node != "worker21"
+    assert [name for name, each in world.machines.items() if each.updater.available] == ["worker21"]
+    message = "updates are waiting, because `move db` (ann) is using worker21"
+    assert what_update_prints(world) == message
+    assert message in cycle(server).message
+    server.host.consul.destroy_session(session)
+    assert run_until_updated(world) == ["worker21"]
+
+
+def test_the_slot_is_not_taken_if_a_move_has_begun_since_the_round_looked() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    server = world.machines["server11"]
+    state = coordinator.observe_rolling_update(server.spec, server.host)
+    assert state is not None
+    [give_slot] = coordinator.plan_rolling_update(server.spec, state)
+    lock_for_move(world, "worker21")
+    give_slot.apply(server.host)
+    assert (str(give_slot), slot(world).node) == ("give worker21 the update slot", "")
+
+
+def test_the_slot_is_given_back_if_a_move_begins_before_the_update() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    run_until_phase(world, "drain")
+    lock_for_move(world, *world.machines)
+    for _ in rounds(world, 10):
+        assert slot(world).phase in ("drain", "")
+    assert (slot(world).node, drained(world)) == ("", set())
 
 
 def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:

@@ -11,16 +11,24 @@ from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import restart
-from nodeagent.agent.steps.engine_state import PendingAction
+from nodeagent.agent.steps.engine_state import PendingAction, mark_restart_pending
 from nodeagent.agent.steps.restart import RestartState
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import Entry
+from nodeagent.machine.model import Entry, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption import Objection
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.records.volume_records import (
+    Grant,
+    GrantedRestore,
+    RestoreResult,
+    VolumeReport,
+    VolumeRestore,
+    WantedVolume,
+)
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
 from tests.unit.clusters.native import cluster, converge, cycle, ready_cluster, run_until_idle
@@ -86,6 +94,8 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             DO,
             id="its-update-waits-for-this-restart",
         ),
+        pytest.param(replace(MINE, data_work="a move", has_stale_error=True), ["do restart docker.service: its Swarm state stays error although it has recovered"], id="a-repair-does-not-wait-for-a-move"),
+        pytest.param(replace(FREE, lock=held("server11 push ann", "s"), data_work="a move"), DO, id="the-command-has-waited-for-moves"),
         pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
         pytest.param(
             replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"
@@ -190,6 +200,51 @@ def test_an_option_changed_on_all_nodes_restarts_one_engine_at_a_time() -> None:
             assert len(half_way) <= 1, "the next goes only when the last is proved"
     assert sorted(order) == sorted(world.machines), "each exactly once"
     converge(world)
+
+
+def use_for_restore(machine: Machine, *, has_failed: bool = False) -> None:
+    """Record a running restore where this node finds it: in Consul, or in its grant."""
+    restore = VolumeRestore(
+        "r1",
+        0,
+        (WantedVolume("db"),),
+        (),
+        node=machine.name,
+        state="downloading",
+        error="full" * has_failed,
+    )
+    if machine.spec.is_server:
+        machine.host.consul.transact(
+            Op("set", KEYS.volume_restore("r1"), json_records.dump(restore))
+        )
+        return
+    granted = GrantedRestore("r1", restore.volumes, "", False, True, False)
+    report = VolumeReport(restores={"r1": RestoreResult("failed" if has_failed else "pending")})
+    machine.files.texts[paths.VOLUMES_GRANT] = json_records.dump(
+        Grant("", "", {}, {}, restores=(granted,))
+    )
+    machine.files.texts[paths.VOLUMES_REPORT] = json_records.dump(report)
+
+
+@pytest.mark.parametrize("name", ["server12", "worker21"])
+def test_a_restart_gives_way_to_a_restore_unless_that_fails(name: str) -> None:
+    machine = ready_cluster(workers=1).machines[name]
+    mark_restart_pending().apply(machine.host)
+
+    def apply_plan() -> list[str]:
+        plan = restart.diff(machine.spec, restart.observe(machine.spec, machine.host))
+        for change in plan.changes:
+            apply_change(change, machine.host)
+        return plan_lines(plan)
+
+    assert apply_plan() == TAKE
+    use_for_restore(machine)
+    assert apply_plan() == ["do release nodeagent/demo/engine-restart"]
+    assert apply_plan() == [
+        f"wait the restart of the Engine, which is postponed: the restore of db is using {name}"
+    ]
+    use_for_restore(machine, has_failed=True)
+    assert apply_plan() == TAKE
 
 
 def test_an_engine_with_a_stale_error_is_restarted_once() -> None:
