@@ -12,6 +12,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.data_root import read_containers, read_log_tails
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import on_server, update_command
 from nodeagent.diagnose.services.tasks import LOG_TIMEOUT_S, NO_SERVICES, SERVICES, list_services
 from nodeagent.diagnose.services.trouble import (
@@ -23,7 +24,7 @@ from nodeagent.diagnose.services.trouble import (
     is_thorough,
 )
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
-from nodeagent.shared.fixes import A_SERVER, Fixes, safe
+from nodeagent.shared.fixes import Fix, A_SERVER, Fixes, safe
 
 _ABOUT_PEERS_SOCKETS = ("refused", "other-network", "other-port", "loopback")
 
@@ -94,11 +95,15 @@ def _failure_of(facts: Facts, service: str) -> str:
 
 
 def _fix(trouble: Trouble) -> Fixes:
+    def update(service: str, *flags: str) -> Fix:
+        fix = update_command(service, *flags)
+        return writers.stopping_first(fix) if service in trouble.get("overlapping", ()) else fix
+
     client = trouble["client"]
     if trouble["kind"] == "data-left" and "constraints" in trouble:
-        return (update_command(client, "--constraint-add", *trouble["constraints"]),)
+        return (update(client, "--constraint-add", *trouble["constraints"]),)
     if trouble["kind"] == "old-address" and trouble["is_service"] and not trouble["has_data"]:
-        return (update_command(client, "--force"),)
+        return (update(client, "--force"),)
     if trouble["kind"] != "no-shared-network":
         return ()
     network, peer = trouble["detail"], trouble["peer"]
@@ -106,7 +111,7 @@ def _fix(trouble: Trouble) -> Fixes:
         connect = safe(shlex.join(("docker", "network", "connect", network, client)))
         return (connect,) if network else ()
     if network:
-        return (update_command(client, "--network-add", network),)
+        return (update(client, "--network-add", network),)
     if not trouble["is_peer_service"]:
         return ()
     network = f"{peer[:55]}-network"
@@ -114,8 +119,8 @@ def _fix(trouble: Trouble) -> Fixes:
     attachment = network if host == peer else f"name={network},alias={host}"
     return (
         safe(f"docker network create --driver overlay {shlex.quote(network)}", place=A_SERVER),
-        update_command(peer, "--network-add", attachment),
-        update_command(client, "--network-add", network),
+        update(peer, "--network-add", attachment),
+        update(client, "--network-add", network),
     )
 
 
@@ -156,6 +161,11 @@ def _find_trouble(context: Context) -> list[Trouble]:
         for each in _examine_settings(context, explained)
         if (each["client"], each.get("host")) not in known
     ]
+    services = context.cached(list_services) or ()
+    overlapping = {each.name for each in services if writers.overlaps_in_updates(each)}
+    for trouble in (*unlogged, *found):
+        if names := overlapping.intersection((trouble["client"], trouble.get("peer"))):
+            trouble["overlapping"] = sorted(names)
     return [*unlogged, *found]
 
 

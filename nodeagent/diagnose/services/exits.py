@@ -148,7 +148,7 @@ def _ended_without_error(task: TaskContext) -> Explanation:
         f"the program is {program}" if program else "",
         f"its log shows that {trouble.text}" if trouble else "",
         "a daemon has to stay in the foreground; what is meant to run once needs the mode "
-        "replicated-job, or the restart condition on-failure",
+        "replicated-job, or the restart condition on-failure and no port or health check",
         remedy=task.rollback(),
         look=[_logs_command(task)],
     )

@@ -26,7 +26,7 @@ from nodeagent.agent.features.service_failures.records import (
 from nodeagent.core import json_records
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import HOUR_S, format_duration
-from nodeagent.diagnose.services import scheduler
+from nodeagent.diagnose.services import scheduler, writers
 from nodeagent.diagnose.services.failed_task import explain_failed_task
 from nodeagent.diagnose.services.failures import (
     Explanation,
@@ -102,6 +102,10 @@ def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[Servic
         failures += _explain_rollback(state, service)
     if not service.is_job:
         failures = _in_line_with_state(state, service, failures)
+    failures = [
+        replace(each, explanation=writers.with_one_writer(state.swarm, service, each.explanation))
+        for each in failures
+    ]
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
 
 

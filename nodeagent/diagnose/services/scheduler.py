@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from nodeagent.core.quantities import MIB
+from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import (
     MAX_NAMES,
     Explanation,
@@ -55,6 +56,8 @@ def explain_pending_task(
     swarm: SwarmListing, service: SwarmService, slot: Sequence[SwarmTask], task: SwarmTask
 ) -> tuple[Explanation, float]:
     """Return why a task is pending, and for how many seconds that is normal."""
+    if surplus := writers.explain_surplus_replicas(swarm, service):
+        return surplus, RESCHEDULE_S
     nodes = [swarm.node_of(task)] if task.node_id else swarm.nodes
     refusals = _apply_filters(swarm, service, nodes, lambda _: True)
     if not all(refusals.values()) or not refusals:
@@ -230,7 +233,7 @@ def _is_drain_move(swarm: SwarmListing, task: SwarmTask, predecessors: Sequence[
 # -- The scheduler's filters (swarmkit manager/scheduler/filter.go)
 #
 # The scheduler only counts the nodes that each filter refuses, and stops at a node's first filter.
-# Reservations, replicas and their limits are the owner's decisions, so no fix changes them.
+# Reservations, replicas and their limits are the owner's decisions, so these have no fix.
 
 MEMORY, CPUS = "MemoryBytes", "NanoCPUs"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # all that the scheduler translates
@@ -375,8 +378,15 @@ def _check_host_ports(
             kind="host-port-replicas",
             cause=f"only one task on a node can have {port}, and {_count_nodes(count)} can run it",
             detail=f"has given {port} to another of its tasks",
-            advice=Advice(notes=("scale it down, add nodes, or publish the port in ingress mode",)),
+            advice=_advice_on_replicas(service, "publish the port in ingress mode"),
         )
+
+
+def _advice_on_replicas(service: SwarmService, way_to_share_a_node: str) -> Advice:
+    note = f"scale it down, add nodes, or {way_to_share_a_node}"
+    if data := writers.exclusive_data(service):
+        note = f"scale it down: two tasks on one node would write to the same {data}"
+    return Advice(notes=(note,))
 
 
 def _count_nodes(count: int) -> str:
@@ -397,7 +407,7 @@ def _check_max_replicas(
         kind="max-replicas",
         cause=f"its max replicas per node is {limit}, and only {_count_nodes(count)} can run it",
         detail=f"has reached its max replicas per node, {limit}",
-        advice=Advice(notes=("scale it down, add nodes, or raise that limit",)),
+        advice=_advice_on_replicas(service, "raise that limit"),
     )
 
 

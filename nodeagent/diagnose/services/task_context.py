@@ -13,6 +13,7 @@ from nodeagent.agent.features.service_failures.records import TaskReport, excerp
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.facts import innermost_error
+from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import (
     Explanation,
     FailedTask,
@@ -213,7 +214,7 @@ def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str)
 def can_roll_back(swarm: SwarmListing, service: SwarmService, now: float) -> bool:
     """Whether a recent update caused the failure, and the previous spec is not known to fail."""
     previous = service.previous_template
-    if not previous or service.is_rolled_back:
+    if not previous or service.is_rolled_back or not writers.is_rollback_safe(service):
         return False
     if previous.is_same_as(service.template, but_for="ForceUpdate"):
         return False  # it was scaled, restarted, or moved by a drain

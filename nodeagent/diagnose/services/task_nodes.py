@@ -13,6 +13,7 @@ from nodeagent.agent.features.service_failures.answers import DIAGNOSE_S, NodeDi
 from nodeagent.agent.features.service_failures.records import MAX_EXAMINED
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
+from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import join_names, on_node
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
@@ -43,7 +44,11 @@ def with_task_nodes(
     """Return the server's verdict with the findings of the other nodes; `checks` are all, by id."""
     results, silent = list(own.verdict.results), []
     unknown = ""
+    overlapping: set[str] = set()
     try:
+        overlapping = {
+            s.name for s in host.engine.swarm_services() if writers.overlaps_in_updates(s)
+        }
         services_by_node = _services_by_node(host, own.names)
         nodes = sorted(set(services_by_node) - {short_hostname(host.network.hostname())})
         answers = ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
@@ -61,6 +66,7 @@ def with_task_nodes(
                 results.append(result)
     if unknown:
         results.append(Result(checks[TASKS_CHECK], "unknown", reason=unknown))
+    results = [_stopping_first(each, overlapping) for each in results]
     waiting = [each.finding for each in results if each.finding and each.status == "converging"]
     waits_for = f"this to end: {waiting[0].cause}" if waiting else ""
     return replace(
@@ -72,6 +78,14 @@ def with_task_nodes(
         if silent
         else "",
     )
+
+
+def _stopping_first(result: Result, services: Collection[str]) -> Result:
+    """Adapt a fix for one of these services: a task's node does not know their update order."""
+    if result.finding is None or result.finding.service not in services:
+        return result
+    fix = tuple(map(writers.stopping_first, result.finding.fix))
+    return replace(result, finding=replace(result.finding, fix=fix))
 
 
 def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> ServiceVerdict:

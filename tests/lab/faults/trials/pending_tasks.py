@@ -120,6 +120,32 @@ def _dropped() -> Trial:
     return _with_undo(trial, 'docker node update --label-rm scheduler-late "$WORKER"')
 
 
+def _second_writer() -> Trial:
+    """Return the trial of a service that is pinned as `deploy` does it, and is then scaled up."""
+    label = "nodeagent.data.scheduler-rows"
+    options = (
+        f"--mount src=scheduler-rows,dst=/data --constraint node.labels.{label}==true "
+        "--replicas-max-per-node 1"
+    )
+    answer = "a second task would write to the same volume; scale back to 1"
+    trial = _pending("second-writer", options, answer, "same volume scheduler-rows")
+    tasks = f"docker service ps -q -f desired-state=running {trial.service}"
+    make = (
+        server(f'docker node update --label-add {label}=true "$WORKER"'),
+        *trial.make,
+        _wait(_all_run(trial.service)),
+        server(f"{tasks} >/run/first-writer"),
+        server(f"docker service scale -d {trial.service}=2"),
+    )
+    trial = replace(
+        trial,
+        make=make,
+        harmful=("max-per-node", "--constraint-rm", "--label-add", "--force"),
+        mended=server(f'test "$({tasks})" = "$(cat /run/first-writer)"'),
+    )
+    return _with_undo(trial, f'docker node update --label-rm {label} "$WORKER"')
+
+
 def _ended(name: str, options: str, signal: str, state: str, *words: str) -> Trial:
     """Return the trial of a task that a signal ends, and that its restart policy leaves ended."""
     service = f"scheduler-{name}"
@@ -139,6 +165,13 @@ def _ended(name: str, options: str, signal: str, state: str, *words: str) -> Tri
         mended=_all_run(service),
         undo=(server(f"docker service rm {service}"),),
     )
+
+
+def _global_without_node() -> Trial:
+    constraint = "node.labels.scheduler-edge==yes"
+    options, flags = f"--mode global --constraint {constraint}", f"--constraint-rm {constraint}"
+    trial = _owners_choice("global-nowhere", options, flags, "runs on no node", "no such label")
+    return replace(trial, symptom=server(f'test -z "$(docker service ps -q {trial.service})"'))
 
 
 def _paused() -> Trial:
@@ -187,6 +220,7 @@ TRIALS: tuple[Trial, ...] = (
     _drained_by_nodeagent(),
     _ended_by_drain(),
     _dropped(),
+    _second_writer(),
     _ended("condition-none", "--restart-condition none", "KILL", "Failed", "condition is none"),
     _ended(
         "on-failure",
@@ -196,5 +230,13 @@ TRIALS: tuple[Trial, ...] = (
         "status 0",
         "on-failure",
     ),
+    _ended(
+        "server-never-restarted",
+        "--restart-condition none --health-cmd true --health-interval 1s",
+        "TERM",
+        "Complete",
+        "status 0",
+    ),
+    _global_without_node(),
     _paused(),
 )

@@ -161,6 +161,10 @@ TWO_RUNS = (
     task("ready", 10, DesiredState="ready"),
 )
 UPDATE = "docker service update --detach"
+PIN = "node.labels.nodeagent.data.data==true"
+HOME = node("worker", Labels={"nodeagent.data.data": "true"})
+ONE_WRITER = {"Constraints": [PIN], "MaxReplicas": 1}
+SCALE_BACK = "docker service scale --detach web=1"
 STOP_FIRST = f"{UPDATE} --force --update-order stop-first --rollback-order stop-first web"
 
 # The objects, the kind, words of the symptom, cause or evidence, and the commands of the fix.
@@ -291,6 +295,54 @@ FAULTS: dict[str, tuple[tuple[JsonObject, ...], str, str, list[str]]] = {
         ),
         "max-replicas",
         "2 nodes",
+        [],
+    ),
+    "a database was scaled up": (
+        (
+            service(mode=2, ContainerSpec=WITH_DATA, Placement=ONE_WRITER),
+            HOME,
+            task("running", Slot=2),
+            PENDING,
+        ),
+        "second-writer",
+        "a second task would write to the same volume data",
+        [SCALE_BACK],
+    ),
+    "only its port keeps a second writer away": (
+        (
+            service(PIN, mode=2, ports=True, ContainerSpec=WITH_DATA),
+            HOME,
+            task("running", Slot=2),
+            PENDING,
+        ),
+        "second-writer",
+        "same volume",
+        [SCALE_BACK],
+    ),
+    "only a drain keeps two writers away": (
+        (
+            service(PIN, mode=2, ContainerSpec=WITH_DATA),
+            node("worker", Labels=HOME["Spec"]["Labels"], Availability="drain"),
+            task("pending", Slot=2),
+            PENDING,
+        ),
+        "second-writer",
+        "same volume",
+        [SCALE_BACK],
+    ),
+    "each node has a volume of its own, and one task": (
+        (
+            service(
+                PINNED,
+                mode=2,
+                ContainerSpec=WITH_DATA,
+                Placement={"MaxReplicas": 1, "Constraints": [PINNED]},
+            ),
+            task("running", Slot=2),
+            PENDING,
+        ),
+        "max-replicas",
+        "two tasks on one node would write to the same volume data",
         [],
     ),
     "the scheduler has dropped it": (
@@ -543,6 +595,43 @@ def test_a_paused_update_is_rolled_back_only_to_a_spec_that_worked(
         any("docker service rollback" in each.command for each in failure.explanation.fix)
         == is_advised
     )
+
+
+@pytest.mark.parametrize(
+    ("earlier", "replicas", "is_advised"),
+    [
+        (ONE_WRITER, 1, True),
+        ({}, 1, False),
+        ({"Constraints": [PIN]}, 1, False),
+        (ONE_WRITER, 2, False),
+    ],
+    ids=["the-same-placement", "no-pin", "no-limit", "two-replicas"],
+)
+def test_a_rollback_neither_drops_a_pin_nor_adds_a_writer(
+    earlier: JsonObject, replicas: int, is_advised: bool
+) -> None:
+    previous = service(
+        mode=replicas, ContainerSpec=WITH_DATA | {"Image": "web:1"}, Placement=earlier
+    )
+    paused = service(update="paused", ContainerSpec=WITH_DATA, Placement=ONE_WRITER)
+    [failure] = judge(paused | {"PreviousSpec": previous["Spec"]}, HOME, *LOOP, task("ready", 2))
+    assert bool(failure.explanation.fix) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("replicas", "order", "commands"),
+    [
+        (1, "start-first", [f"{UPDATE} --update-order stop-first --force web"]),
+        (2, "stop-first", [SCALE_BACK, f"{UPDATE} --force web"]),
+    ],
+)
+def test_a_restart_does_not_start_a_second_writer(
+    replicas: int, order: str, commands: list[str]
+) -> None:
+    database = service(PIN, mode=replicas, ContainerSpec=WITH_DATA, RestartPolicy=NONE)
+    database["Spec"]["UpdateConfig"] = {"Order": order}
+    [failure] = judge(database, HOME, task("failed", Status=KILLED))
+    assert [each.command for each in failure.explanation.fix] == commands
 
 
 @pytest.mark.parametrize(

@@ -94,8 +94,12 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             DO,
             id="its-update-waits-for-this-restart",
         ),
-        pytest.param(replace(MINE, data_work="a move", has_stale_error=True), ["do restart docker.service: its Swarm state stays error although it has recovered"], id="a-repair-does-not-wait-for-a-move"),
-        pytest.param(replace(FREE, lock=held("server11 push ann", "s"), data_work="a move"), DO, id="the-command-has-waited-for-moves"),
+        pytest.param(
+            replace(MINE, data_work="a move", has_stale_error=True),
+            ["do restart docker.service: its Swarm state stays error although it has recovered"],
+            id="a-repair-does-not-wait-for-a-move",
+        ),
+        pytest.param(replace(FREE, lock=held("server11 push ann", "s"), data_work="a move"), DO, id="the-command-has-waited-for-moves",),
         pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
         pytest.param(
             replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"
@@ -207,7 +211,7 @@ def use_for_restore(machine: Machine, *, has_failed: bool = False) -> None:
     restore = VolumeRestore(
         "r1",
         0,
-        (WantedVolume("db"),),
+        (WantedVolume("db", {}),),
         (),
         node=machine.name,
         state="downloading",
@@ -229,7 +233,9 @@ def use_for_restore(machine: Machine, *, has_failed: bool = False) -> None:
 @pytest.mark.parametrize("name", ["server12", "worker21"])
 def test_a_restart_gives_way_to_a_restore_unless_that_fails(name: str) -> None:
     machine = ready_cluster(workers=1).machines[name]
-    mark_restart_pending().apply(machine.host)
+    machine.clock.t += 1
+    pending = PendingAction("restart", machine.clock.monotonic())
+    machine.files.texts[paths.ENGINE_RESTART_PENDING] = pending.dump()
 
     def apply_plan() -> list[str]:
         plan = restart.diff(machine.spec, restart.observe(machine.spec, machine.host))
