@@ -61,6 +61,11 @@ def with_comment(command: str, place: str, comment: str = "") -> str:
     return f"{command}  # {remarks}" if remarks else command
 
 
+def place_in(line: str) -> str:
+    """Return the place that `with_comment` has written into a line; "" for none."""
+    return line.partition("  # on ")[2].partition(", ")[0]
+
+
 def node_place(name: str) -> str:
     """Return a quoted node name: a node chooses its name, and interactive zsh has no comments."""
     return shlex.quote(name)

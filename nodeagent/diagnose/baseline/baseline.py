@@ -444,7 +444,9 @@ def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
 
 def _evidence_line(change: ReportedChange, diff: BaselineDiff) -> str:
     if diff["sibling"]:
-        return f"unlike on {diff['sibling']}, which is healthy: {change['sentence']}"
+        # The peer may have failed or been removed since it published its digest.
+        then = format_time(diff["well_at"])
+        return f"unlike on {diff['sibling']} when it was healthy, at {then}: {change['sentence']}"
     if change["at"]:
         return f"changed at {format_time(change['at'])}: {change['sentence']}"
     return f"changed since {format_time(diff['well_at'])}: {change['sentence']}"

@@ -24,7 +24,7 @@ from nodeagent.diagnose.services.trouble import (
     is_thorough,
 )
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
-from nodeagent.shared.fixes import Fix, A_SERVER, Fixes, safe
+from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, safe
 
 _ABOUT_PEERS_SOCKETS = ("refused", "other-network", "other-port", "loopback")
 

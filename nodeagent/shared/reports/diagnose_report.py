@@ -28,7 +28,7 @@ from nodeagent.shared.findings import (
     Verdict,
     join_first,
 )
-from nodeagent.shared.fixes import RISK_SENTENCES
+from nodeagent.shared.fixes import RISK_SENTENCES, place_in
 
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
 OUTCOME_LABELS: Mapping[Outcome, str] = {
@@ -258,8 +258,16 @@ def _evidence_lines(evidence: str, terminal: Terminal) -> list[str]:
 def _command_lines(
     label: str, commands: Sequence[str], location: str, terminal: Terminal
 ) -> list[str]:
-    """Return the commands below one label, so that they can be copied together."""
+    """Return the commands below one label, so that they can be copied together.
+
+    `location` does not apply to a command whose comment names another place.
+    """
     indent = INDENT * 2
+    elsewhere = [each for each in commands if place_in(each) not in ("", *location.split())]
+    if len(elsewhere) == len(commands):
+        location = ""
+    elif elsewhere and location:
+        location = f"{location.removesuffix(':')}, unless a comment says otherwise:"
     lines = terminal.wrap(indent + location, indent) if location else []
     for command in map(one_line, commands):
         lines += wrap_advice(command, terminal.fix_columns or terminal.columns, indent)

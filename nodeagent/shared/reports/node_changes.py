@@ -36,10 +36,11 @@ def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
     for position, node in enumerate(nodes):
         count = len(node["changes"])
         count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
+        since = format_time(node["since"])
         against = {
-            "well": f"since it was last seen healthy, {format_time(node['since'])}",
-            "time": f"since {format_time(node['since'])}",
-            "sibling": f"compared with {node['sibling']}, which is healthy",
+            "well": f"since it was last seen healthy, {since}",
+            "time": f"since {since}",
+            "sibling": f"compared with {node['sibling']} when it was healthy, {since}",
             "told": "in its last snapshots",
         }
         if position:

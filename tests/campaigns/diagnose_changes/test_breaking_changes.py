@@ -177,7 +177,11 @@ def test_a_node_that_was_never_healthy_is_compared_with_a_peer(pair: list[Machin
     (new.root / KEYRING[1:]).write_bytes((worker.root / KEYRING[1:]).read_bytes())
     new.write("/etc/apt/apt.conf.d/proxy", 'Acquire::http::Proxy "http://10.10.0.1:3128";\n')
     with cluster.ready([new]):
-        words = ("3128", f"unlike on {worker.name}, which is healthy: /etc/apt/apt.conf.d/proxy")
+        words = (
+            "3128",
+            f"unlike on {worker.name} when it was healthy",
+            "/etc/apt/apt.conf.d/proxy",
+        )
         finding_with(new, "use.packages", *words)
         new.write("/root/digest", worker.sh("nodeagent changes --digest"))
         new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")

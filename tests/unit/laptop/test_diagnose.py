@@ -16,6 +16,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.findings import Check, Finding, Result
+from nodeagent.shared.fixes import A_SERVER, LAPTOP, safe
 from nodeagent.shared.records.drain_records import MANUAL
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.status.test_status import jsonschema, schema
@@ -319,6 +321,26 @@ def test_a_workers_own_command_is_shown_with_its_login(machines: Machines, capfd
     said = " ".join(capfd.readouterr().out.split())
     assert "this is what worker1 reports" in said
     assert "as root on worker1 (ssh root@192.0.2.21): mkdir /srv/a" in said
+
+
+@pytest.mark.parametrize(
+    ("places", "heading"),
+    [
+        ([LAPTOP], "fix: true # on your computer"),
+        ([A_SERVER, "worker1"], "fix: true # on a server"),
+        (["", LAPTOP], "fix: as root on server1 (ssh root@x), unless a comment says otherwise:"),
+    ],
+)
+def test_a_command_is_to_be_run_in_only_one_place(places: list[str], heading: str) -> None:
+    finding = Finding(cause="a fault", fix=tuple(safe("true", place=each) for each in places))
+    result = Result(Check("a.b", "use", "", lambda _facts: ()), "fail", finding)
+    location = "as root on server1 (ssh root@x):"
+    lines = diagnose_report.finding_lines(
+        result,
+        diagnose_report.Terminal(80, diagnose_report.Paint(is_on=False)),
+        fix_location=location,
+    )
+    assert heading in " ".join(" ".join(lines).split())
 
 
 def test_a_workers_check_id_cannot_become_a_command(machines: Machines, capfd: Out) -> None:

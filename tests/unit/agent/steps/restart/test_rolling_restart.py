@@ -11,7 +11,7 @@ from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import restart
-from nodeagent.agent.steps.engine_state import PendingAction, mark_restart_pending
+from nodeagent.agent.steps.engine_state import PendingAction
 from nodeagent.agent.steps.restart import RestartState
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -99,7 +99,11 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             ["do restart docker.service: its Swarm state stays error although it has recovered"],
             id="a-repair-does-not-wait-for-a-move",
         ),
-        pytest.param(replace(FREE, lock=held("server11 push ann", "s"), data_work="a move"), DO, id="the-command-has-waited-for-moves",),
+        pytest.param(
+            replace(FREE, lock=held("server11 push ann", "s"), data_work="a move"),
+            DO,
+            id="the-command-has-waited-for-moves",
+        ),
         pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
         pytest.param(
             replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"

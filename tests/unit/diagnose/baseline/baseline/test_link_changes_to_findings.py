@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose.baseline import baseline
 from nodeagent.diagnose.baseline.snapshots import Item, ItemDifference
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from nodeagent.shared.reports import diagnose_report
-from tests.unit.diagnose.cases import NOW, Case
+from tests.unit.diagnose.cases import NOW, Case, functional
 from tests.unit.diagnose.cases.functional import (
     CLOSED,
     NO_NAMES,
@@ -24,6 +25,7 @@ from tests.unit.diagnose.cases.functional import (
     out_of_service,
 )
 from tests.unit.diagnose.cases.units import failed as failed_unit
+from tests.unit.diagnose.services.test_tasks import facts_with
 from tests.unit.diagnose.test_diagnose import facts_of
 
 OTHER_PORT = new_rule("INPUT -p tcp -m tcp --dport 999 -j DROP")
@@ -202,3 +204,13 @@ def test_a_node_that_is_drained_on_purpose_is_ok_and_reported() -> None:
     )
     assert text.startswith("OK ")
     assert "node server2 gets no tasks: it is drained in the Swarm since 20" in text
+
+
+def test_a_peer_is_not_called_healthy_now_because_it_may_have_been_removed() -> None:
+    facts = facts_with(
+        functional.NO_NAMES | functional.changed(functional.OVER_TLS, sibling="worker1")
+    )
+    cause = diagnose_checks.diagnose(facts).root_cause
+    assert cause is not None
+    assert cause.finding is not None
+    assert "unlike on worker1 when it was healthy, at " in cause.finding.evidence[0]
