@@ -27,7 +27,7 @@ def add_to(commands: Any) -> None:
     parser.allows_options_between_positionals = True
     about = "the cluster directory, or on a server the cluster's name"
     parser.add_argument("directory", metavar="CLUSTER", help=about)
-    about = "the service to move; services that share its volumes move with it"
+    about = "the service to move, or volume/NAME; services that share its volumes move with it"
     parser.add_argument("service", metavar="SERVICE", help=about)
     parser.add_argument("node", metavar="NODE", help="the destination node")
     parser.add_argument(

@@ -40,7 +40,7 @@ class Move:
 
     spec: NodeSpec
     host: Host
-    service: str
+    subject: str  # a service's name, or volume/NAME
     node: str
     directory: str  # the cluster directory's name, for the commands in messages
     say: Callable[[str], None]
@@ -65,7 +65,8 @@ class Move:
         records, swarm = self._read()
         move = self._plan(records, swarm)
         if move.source == self.node:
-            self.say(f"{self.service} has its volumes on {self.node} already.")
+            verb = "is" if self._volume else "has its volumes"
+            self.say(f"{self.subject} {verb} on {self.node} already.")
             if not self.is_plan:
                 waiting.until_up(self.host, (), move.services, self.directory, self.say)
             return
@@ -75,19 +76,31 @@ class Move:
         self._say_plan(move, records, swarm)
         if self.is_plan:
             return
-        self.confirm(f"Move {self.service} to {self.node}?")
+        self.confirm(f"Move {self.subject} to {self.node}?")
         with self._lock(move, swarm).held(self.say) as lock:
             self._finish(self._begin(self._plan_again(move, lock), lock), lock)
 
+    @property
+    def _volume(self) -> str:
+        """The volume's name, or the path of a bind mount; "" if the subject is a service."""
+        kind, _, name = self.subject.partition("/")
+        return name.rstrip("/") if kind == "volume" else ""
+
+    def _concerns(self, restore: VolumeRestore) -> bool:
+        return self.subject in restore.services or self._volume in restore.names
+
     def _read(self) -> tuple[ClusterRecords, SwarmListing]:
         records, swarm = ClusterRecords.read(self.spec, self.host), SwarmListing.read(self.host)
-        if self.service not in swarm.by_name:
-            raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
+        if not self._volume and self.subject not in swarm.by_name:
+            raise UsageError(
+                f"the Swarm has no service {self.subject}: see docker service ls. For a volume, "
+                "write volume/NAME"
+            )
         volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
         return records, swarm
 
     def _command(self, node: str) -> tuple[str, ...]:
-        return ("nodeagent", "move", self.directory, self.service, node)
+        return ("nodeagent", "move", self.directory, self.subject, node)
 
     def _lock(self, move: VolumeRestore, swarm: SwarmListing) -> DataLock:
         services = [each for each in swarm.services if each.name in move.services]
@@ -105,7 +118,7 @@ class Move:
     def _earlier_move(self) -> VolumeRestore | None:
         """Return the move that this request follows, or cancels by naming the move's source."""
         records, _ = self._read()
-        for last in [each for each in records.restores if self.service in each.services][-1:]:
+        for last in list(filter(self._concerns, records.restores))[-1:]:
             is_followed = last.node == self.node and last.state != "ended" and last.changes_node
             is_cancelled = last.source == self.node and last.is_running
             if last.is_move and (is_followed or is_cancelled):
@@ -114,13 +127,13 @@ class Move:
 
     def _continue(self, earlier: VolumeRestore) -> None:
         """Follow or cancel a move, without the lock, which its own command may still hold."""
-        self.say(f"{self.service} is being moved from {earlier.source} to {earlier.node}.")
+        self.say(f"{self.subject} is being moved from {earlier.source} to {earlier.node}.")
         if self.is_plan:
             return
         if earlier.node == self.node:
             self._finish(earlier, lock=None)
             return
-        self.confirm(f"Cancel that, and leave {self.service} on {self.node}?")
+        self.confirm(f"Cancel that, and leave {self.subject} on {self.node}?")
         self._cancel(earlier)
         [ended] = waiting.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
@@ -143,10 +156,13 @@ class Move:
     def _find_volumes(
         self, records: ClusterRecords, swarm: SwarmListing
     ) -> tuple[list[SwarmService], set[str]]:
-        """Return the service and all that share a volume with it, and the volumes of them all."""
+        """Return the services that move, and their volumes: all that are linked to the subject."""
         locations = records.locations(swarm)
-        names = set(locations.volumes_of(swarm.by_name[self.service]))
-        services = [swarm.by_name[self.service]]
+        if self._volume:
+            services, names = [], _last_used_with(self._volume, records, swarm)
+        else:
+            services = [swarm.by_name[self.subject]]
+            names = set(locations.volumes_of(services[0]))
         while (users := backup_volumes.users(swarm.by_name, names)) not in (services, []):
             services = users
             names |= {name for each in users for name in locations.volumes_of(each)}
@@ -157,7 +173,7 @@ class Move:
         locations = records.locations(swarm)
         services, names = self._find_volumes(records, swarm)
         for each in records.restores:
-            if each.is_unfinished and (names & set(each.names) or self.service in each.services):
+            if each.is_unfinished and (names & set(each.names) or self._concerns(each)):
                 raise volume_plan.busy_error(each, self.directory)
         for problem in find_problems(locations, self.directory):
             if problem.kind != "stray" and names.intersection(problem.volumes):
@@ -171,7 +187,7 @@ class Move:
             _check_movable(service, records, source)
         if not names:
             raise RefusedError(
-                f"{self.service} has no local volume, so a constraint is enough to move it"
+                f"{self.subject} has no local volume, so a constraint is enough to move it"
             )
         if not all(each and each.node == source for each in found):
             raise RefusedError(
@@ -179,7 +195,7 @@ class Move:
                 "follows within a minute after a task has started on a volume"
             )
         mounts = {
-            m.source.rstrip("/"): m
+            m.source.rstrip("/"): m.data
             for each in services
             for m in backup_volumes.backed_up_mounts(each)
         }
@@ -187,7 +203,7 @@ class Move:
         return VolumeRestore(
             backup_volumes.new_id(now, self.node, sorted(names)),
             now,
-            tuple(WantedVolume(name, mounts[name].data) for name in sorted(names)),
+            tuple(WantedVolume(name, mounts.get(name, {"Source": name})) for name in sorted(names)),
             tuple(service.name for service in services),
             records.repository_of(source),
             self.node,
@@ -232,12 +248,14 @@ class Move:
         self.say(f"This moves from {move.source} to {move.node}:")
         for line in table([("VOLUME", "SIZE AT ITS LAST BACKUP"), *rows]):
             self.say(line)
-        names = ", ".join(each.name for each in swarm.services_of(move))
-        self.say(
-            f"The volumes are first copied while they are in use. Then these services stop until "
-            f"the last changes are copied: {names or 'none'}. They get a constraint that keeps "
-            "them with their volumes."
-        )
+        if names := ", ".join(each.name for each in swarm.services_of(move)):
+            self.say(
+                "The volumes are first copied while they are in use. Then these services stop "
+                f"until the last changes are copied: {names}. They get a constraint that keeps "
+                "them with their volumes."
+            )
+        else:
+            self.say("No service has to stop.")
         for line in placement.stack_file_lines(move, swarm):
             self.say(line)
 
@@ -295,7 +313,7 @@ class Move:
             waiting.until_up(self.host, (), move.services, self.directory, self.say)
             again = shlex.join(move.command)
             raise waiting.RestoreFailed(
-                f"{self.service} is still on {move.source}. To try again:\n  {again}"
+                f"{self.subject} is still on {move.source}. To try again:\n  {again}"
             )
         try:
             waiting.until_up(self.host, [ended], (), self.directory, self.say)
@@ -308,7 +326,7 @@ class Move:
             return
         for line in self._advice:
             self.say(line)
-        self.say(f"{self.service} is on {move.node}.")
+        self.say(f"{self.subject} is on {move.node}.")
 
     def _finish_with_lock(self, move: VolumeRestore) -> None:
         """Check a followed move again, since the lock's holder may fix it or move it back."""
@@ -317,7 +335,7 @@ class Move:
             own = [each for each in records.restores if set(each.names) & set(move.names)]
             if own and own[-1].id != move.id:
                 raise RefusedError(
-                    f"{self.service} did not come up on {move.node}, and another command has "
+                    f"{self.subject} did not come up on {move.node}, and another command has "
                     f"taken over: {shlex.join(own[-1].command)}"
                 )
             self._finish(move, lock)
@@ -330,9 +348,28 @@ class Move:
         back = replace(self, node=move.source, _advice=[])
         back._finish(back._begin(back._plan(*self._read()), lock), lock, may_return=False)
         raise RefusedError(
-            f"{self.service} did not come up on {move.node}, and runs on {move.source} again: "
+            f"{self.subject} did not come up on {move.node}, and runs on {move.source} again: "
             f"{'; '.join(reasons)}"
         )
+
+
+def _last_used_with(volume: str, records: ClusterRecords, swarm: SwarmListing) -> set[str]:
+    """Return a volume and, if it has no service now, the others that its last services have left.
+
+    They have to be on one node when those services are deployed again.
+    """
+    locations = records.locations(swarm)
+    location = locations.location_of(volume)
+    if location is None or location.node not in records.nodes:
+        return {volume}
+    unused = [
+        each
+        for each in records.nodes[location.node].report.volumes
+        if each.is_active and location.node in [node.name for node in locations.nodes_of(each.name)]
+        if not backup_volumes.users(swarm.by_name, [each.name])
+    ]
+    services = {name for each in unused if each.name == volume for name in each.services}
+    return {volume, *(each.name for each in unused if services.intersection(each.services))}
 
 
 def _check_movable(service: SwarmService, records: ClusterRecords, source: str) -> None:
@@ -341,8 +378,8 @@ def _check_movable(service: SwarmService, records: ClusterRecords, source: str) 
     mounts = local_mounts(service, shared)
     if mounts and not backup_volumes.is_single(service):
         raise RefusedError(
-            f"{service.name} is global or has several replicas, so it has a copy of its volumes on "
-            "each of its nodes. Only the volumes of services with one task can be moved"
+            f"{service.name} is global, or has several replicas and no pin, so it has a copy of "
+            "its volumes on each of its nodes. These cannot be moved"
         )
     movable = backup_volumes.single_volumes(service, shared)
     for mount in mounts:

@@ -9,6 +9,7 @@ from nodeagent.machine.swarm.nodes import parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+from nodeagent.shared.volumes.pins import lacks_limit
 
 _KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
 
@@ -32,10 +33,17 @@ def pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
 
 
 def with_pin(service: SwarmService, pin: str, replaced: Collection[str] = ()) -> JsonObject:
-    """Return a service's spec with a pin in place of these constraints; unchanged if it is ""."""
+    """Return a service's spec with a pin in place of these constraints; unchanged if it is "".
+
+    A pinned writer also gets `max_replicas_per_node: 1`, so that scaling it up cannot start a
+    second task on its volume.
+    """
+    if not pin:
+        return service.spec
     constraints = [each for each in service.template.constraints if each not in replaced]
     if pin not in [each.replace(" ", "") for each in constraints]:
         constraints.append(pin)
-    if not pin or constraints == service.template.constraints:
-        return service.spec
-    return with_constraints(service, constraints)
+    spec = with_constraints(service, constraints)
+    if lacks_limit(service) and service.replicas <= 1:
+        spec["TaskTemplate"]["Placement"]["MaxReplicas"] = 1
+    return spec

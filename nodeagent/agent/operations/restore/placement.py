@@ -52,7 +52,8 @@ def pin_services(host: Host, restore: VolumeRestore) -> None:
 def stack_file_lines(restore: VolumeRestore, swarm: SwarmListing) -> Iterator[str]:
     """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
     for service in backup_volumes.users(swarm.by_name, restore.names):
-        if pinning.pinned(service, restore) != service.spec:
+        pinned = SwarmService.with_spec(pinning.pinned(service, restore))
+        if pinned.template.constraints != service.template.constraints:
             replaced, pin = (
                 pinning.single_node_constraints(service),
                 pinning.pin_of(service, restore),

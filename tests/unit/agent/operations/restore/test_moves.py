@@ -223,6 +223,25 @@ def test_a_move_is_cancelled_by_naming_its_old_node_and_no_other_begins(cluster)
     assert_settled_on(cluster, "worker21")
 
 
+def test_a_volume_is_moved_with_its_service_which_gets_a_limit(cluster):
+    cluster.type("nodeagent move demo volume/log worker22")
+    assert_settled_on(cluster, "worker22")
+    assert cluster.service.template.max_replicas_per_node == 1
+
+
+def test_the_volumes_of_a_removed_service_are_moved_together(cluster):
+    cluster.back_up()
+    cluster.service = service("db")
+    cluster.stop_task()
+    for name in NAMES:
+        cluster.type(f"nodeagent move demo volume/{name} worker22")
+        assert cluster.recorded_nodes == ["worker22"] * len(NAMES)
+    assert cluster.said[-1] == "volume/tables is on worker22 already."
+    cluster.service = service("db", *NAMES)
+    cluster.deploy("node.hostname==worker22")
+    assert_settled_on(cluster, "worker22")
+
+
 class Play:
     """One history. After each event, the owner follows what is reported."""
 
