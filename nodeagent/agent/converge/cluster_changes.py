@@ -145,6 +145,24 @@ class DeleteKeys:
 
 
 @frozen_dataclass
+class DeleteRecord:
+    """Delete one of the cluster's keys in Consul, unless it has been written since it was read."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    key: str
+    seen_index: int
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        check = Op("check-index", self.key, index=self.seen_index)
+        host.consul.transact(check, Op("delete", self.key))
+
+
+@frozen_dataclass
 class RemoveFromConsul:
     """Force a dead node to leave Consul's gossip pool, and deregister it from the catalogue."""
 
@@ -478,11 +496,14 @@ class UpdateService:
     spec: JsonObject | None = field(repr=False)
     reason: str
     refusal_key: str  # in Consul's KV, for the service's version and the Swarm's error
+    record: Op | None = None  # is written first; if its compare-and-set fails, nothing is updated
 
     def __str__(self) -> str:
         return self.reason
 
     def apply(self, host: Host) -> None:
+        if self.record is not None and not host.consul.transact(self.record):
+            return
         refusal = host.engine.swarm_update_service(self.service, self.spec)
         if refusal:
             log.warning("cannot %s: %s", self.reason, refusal)

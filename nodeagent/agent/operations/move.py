@@ -283,7 +283,7 @@ class Move:
         )
         advice = list(placement.stack_file_lines(move, SwarmListing.read(self.host)))
         lock.confirm()
-        placement.pin_services(self.host, move)
+        placement.pin_services(self.spec, self.host, move)
         for _ in range(recording.MAX_ATTEMPTS):
             records = ClusterRecords.read(self.spec, self.host)
             [ops] = recording.transactions(records, self._records_of(move, records))

@@ -158,6 +158,8 @@ def _may_need_update(
     record = MoveRecord.parse(cluster.entry(keys.move_record(service.id)).value)
     if record is None:
         return False
+    if record.chain:
+        return service.is_rolled_back
     return service.update_state != "completed" or abs(now - record.since) < MAX_MOVE_TIMEOUT_S
 
 

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Annotated
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, DeleteRecord, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
 from nodeagent.agent.features.drain.service_updates import (
     BALANCE,
@@ -248,8 +248,12 @@ def delete_outdated_records(
             outdated.discard(keys.move_record(workload.service.id))
         if workload.refusal:
             outdated.discard(keys.refused_update(workload.service.id))
+    reason = "delete the records of services that their owner has updated or removed"
+    # A restore on another server may be writing a new record for a service that still exists.
+    for key in sorted(outdated & {keys.move_record(each.service.id) for each in workloads}):
+        outdated.remove(key)
+        yield DeleteRecord(key, entries[key].index, reason)
     if outdated:
-        reason = "delete the records of services that their owner has updated or removed"
         yield DeleteKeys(tuple(sorted(outdated)), reason)
 
 

@@ -4,6 +4,8 @@ Tasks move as with `docker service update --force`: the Swarm replaces them in t
 and only the counter `ForceUpdate` changes in the service's spec. All other updates here follow from
 that one. Each update is recorded before it is made.
 
+Restores and moves of volumes change a service's placement, and keep the same record.
+
 Release 0.2.0 moved tasks differently, with a label and a constraint. This module also cleans up
 after such legacy moves.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import itertools
 import json
 from collections import Counter
 from collections.abc import Iterable
@@ -21,7 +24,7 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import UpdateRecord, UpdateService
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, Op
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import (
     Port,
@@ -39,6 +42,7 @@ _MAX_ERROR_LENGTH = 160
 # The causes of an update, other than a node's drain.
 BALANCE = "balance"
 PORTS = "ports"  # tasks that release 0.2.0 has moved lack the service's ports
+VOLUMES = "volumes"  # a restore or a move has changed its placement
 
 
 @frozen_dataclass
@@ -49,13 +53,15 @@ class MoveRecord:
     spec for `docker service rollback`. It is valid until the owner next updates the service.
     """
 
-    causes: tuple[str, ...]  # BALANCE, PORTS, or the `Drain.cause` of each node
+    causes: tuple[str, ...]  # BALANCE, PORTS, VOLUMES, or the `Drain.cause` of each node
     since: json_records.Seconds  # since 1970
     force: int  # the `ForceUpdate` of the new tasks
     digest: str  # of the spec without `ForceUpdate`
     version: int  # of the service, just before the update
     counters: tuple[int, int]  # `ForceUpdate` in `Spec` and in `PreviousSpec`, just after it
     previous: JsonObject | None = field(repr=False)  # the owner's; may contain passwords
+    # For VOLUMES: digests of the new spec, of the spec that it replaces, and of the one before.
+    chain: tuple[str, ...] = ()
 
     def dump(self) -> str:
         return json_records.dump(self)
@@ -64,7 +70,8 @@ class MoveRecord:
     def parse(cls, text: str) -> MoveRecord | None:
         """Read what `dump` returned; None for anything else."""
         record = json_records.parse(cls, text)
-        return record if record is not None and len(record.counters) == 2 else None
+        is_valid = record and len(record.counters) == 2 and len(record.chain) in (0, 3)
+        return record if is_valid else None
 
     @property
     def is_repeated(self) -> bool:
@@ -73,6 +80,11 @@ class MoveRecord:
 
     def is_valid_for(self, service: SwarmService) -> bool:
         """Whether the service has had no update since, except for rollbacks."""
+        if self.chain:  # the update may not have been made yet, or the Swarm has rolled it back
+            spec, previous = _exact_digest(service.spec), _exact_digest(service.previous)
+            if service.previous is None:
+                return spec in self.chain[:2]
+            return {spec, previous} in map(set, itertools.pairwise(self.chain))
         if service.version == self.version or self.is_rolled_back_by_swarm(service):
             return True
         return self._force_update_counters(service) in (self.counters, self.counters[::-1])
@@ -80,6 +92,9 @@ class MoveRecord:
     def is_rolled_back_by_owner(self, service: SwarmService) -> bool:
         """Whether `docker service rollback` has swapped the two specs that the update left."""
         is_exchanged = self._force_update_counters(service) == self.counters[::-1]
+        if self.chain:
+            exchanged = (_exact_digest(service.previous), _exact_digest(service.spec))
+            is_exchanged = bool(service.previous) and exchanged in itertools.pairwise(self.chain)
         return is_exchanged and service.is_rolled_back and service.version != self.version
 
     def is_rolled_back_by_swarm(self, service: SwarmService) -> bool:
@@ -256,18 +271,47 @@ def replace_tasks(
     return [_write_record(keys, workload, record), _update_service(keys, workload, spec, reason)]
 
 
+def change_placement(
+    keys: KvKeys,
+    workload: Workload,
+    spec: JsonObject,
+    previous: JsonObject | None,
+    now: float,
+    reason: str,
+) -> Change:
+    """Return the update to a spec with another placement; a rollback then restores `previous`."""
+    service = workload.service
+    force = service.template.force_update
+    record = MoveRecord(
+        causes=(VOLUMES,),
+        since=now,
+        force=force,
+        digest=_spec_digest(spec),
+        version=service.version,
+        counters=(force, force),
+        previous=previous,
+        chain=tuple(map(_exact_digest, (spec, service.spec, service.previous))),
+    )
+    write = Op("cas", keys.move_record(service.id), record.dump(), index=workload.entry.index)
+    return UpdateService(service, spec, reason, keys.refused_update(service.id), write)
+
+
+def complete_rollback(keys: KvKeys, workload: Workload) -> list[Change]:
+    """Return the update to the owner's previous spec, if the owner has asked for a rollback."""
+    record = workload.valid_record
+    if not (record and record.previous and record.is_rolled_back_by_owner(workload.service)):
+        return []
+    spec = with_force_update(record.previous, record.counters[0])  # the running tasks' counter
+    return [_update_service(keys, workload, spec, f"roll {workload.name} back, as its owner asks")]
+
+
 def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list[Change]:
-    """Return the update, if any, that a service needs after `replace_tasks`."""
+    """Return the update, if any, that a service needs after one of the updates above."""
     service, record = workload.service, workload.valid_record
     if record is None or workload.refusal:
         return []
-    if record.is_rolled_back_by_owner(service):
-        if record.previous is None:
-            return []
-        spec = with_force_update(record.previous, record.counters[0])  # the running tasks' counter
-        return [
-            _update_service(keys, workload, spec, f"roll {workload.name} back, as its owner asks")
-        ]
+    if record.chain or record.is_rolled_back_by_owner(service):
+        return complete_rollback(keys, workload)
     force = service.template.force_update
     if not is_move_wanted and _has_only_old_tasks_running(workload, record):
         # Only a rollback restores the exact spec of the old tasks: an Engine adds its defaults to
@@ -329,6 +373,15 @@ def _write_record(keys: KvKeys, workload: Workload, record: MoveRecord) -> Chang
 def _spec_digest(spec: JsonObject) -> str:
     """Return a digest of a service's spec that ignores `ForceUpdate`."""
     text = json.dumps(with_force_update(spec, 0), sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _exact_digest(spec: JsonObject | None) -> str:
+    """Return a digest of a spec that ignores only the empty placement, which the Engine omits."""
+    template = SwarmService.with_spec(spec).template.data
+    placement = json_text.nested_object(template, "Placement")
+    template = {**template, "Placement": {key: value for key, value in placement.items() if value}}
+    text = json.dumps({**(spec or {}), "TaskTemplate": template}, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 

@@ -1,13 +1,20 @@
-"""Pins a service to the volumes that a restore or a move has put on a node."""
+"""Pins a service to the volumes that a restore or a move has put on a node.
+
+Every update that a restore makes to a service goes through `update`, so that `docker service
+rollback` still restores the owner's previous spec.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.features.drain import service_updates
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
-from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
 from nodeagent.shared.volumes.pins import lacks_limit
 
@@ -47,3 +54,38 @@ def with_pin(service: SwarmService, pin: str, replaced: Collection[str] = ()) ->
     if lacks_limit(service) and service.replicas <= 1:
         spec["TaskTemplate"]["Placement"]["MaxReplicas"] = 1
     return spec
+
+
+def refusal_of(records: ClusterRecords, service: SwarmService) -> str:
+    """Return why the Swarm has refused to update this version of a service; "" if it has not."""
+    return _workload(records, service).refusal
+
+
+def update(
+    records: ClusterRecords, service: SwarmService, spec: JsonObject, now: float, reason: str
+) -> list[Change]:
+    """Return the change that gives a service another placement, after any pending rollback."""
+    keys, workload = records.keys, _workload(records, service)
+    if rollback := service_updates.complete_rollback(keys, workload):
+        return rollback
+    previous = workload.previous_spec
+    if previous is not None:
+        previous = _with_pins_of(SwarmService.with_spec(spec), SwarmService.with_spec(previous))
+    return [service_updates.change_placement(keys, workload, spec, previous, now, reason)]
+
+
+def _workload(records: ClusterRecords, service: SwarmService) -> service_updates.Workload:
+    return service_updates.collect([service], (), records.keys, records.entries)[0]
+
+
+def _with_pins_of(service: SwarmService, earlier: SwarmService) -> JsonObject:
+    """Return an earlier spec without a hold, and pinned as the service is, for a rollback."""
+    kept = [each for each in earlier.template.constraints if each != holds.constraint(service.name)]
+    earlier = SwarmService.with_spec(with_constraints(earlier, kept))
+    present = service.template.constraints
+    for mount in backup_volumes.backed_up_mounts(earlier):
+        pin = location_constraint(mount.source.rstrip("/"))
+        if pin in [each.replace(" ", "") for each in present]:
+            replaced = [each for each in single_node_constraints(earlier) if each not in present]
+            return with_pin(earlier, pin, replaced)
+    return earlier.spec

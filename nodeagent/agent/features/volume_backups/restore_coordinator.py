@@ -23,7 +23,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateService
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode
 from nodeagent.agent.features.volume_backups import pinning
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core.quantities import DAY_S
@@ -405,22 +405,28 @@ def _constrain_services(
     records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> Iterator[Change]:
     for service in swarm.services:
-        text = constraint(service.name)
-        others = [each for each in service.template.constraints if each != text]
-        refusal_key = records.keys.refused_update(service.id)
-        if service.is_job or records.value(refusal_key).startswith(f"{service.version} "):
-            continue
-        if _holding(service, records.restores):
-            if not is_held(service):
-                reason = f"add the constraint by which {service.name} waits for its volumes"
-                spec = with_constraints(service, [*others, text])
-                yield UpdateService(service, spec, reason, refusal_key)
-            elif pinned := _due_pin(service, records, swarm, now):
-                reason = f"pin {service.name} to its volumes"
-                yield UpdateService(service, pinned, reason, refusal_key)
-        elif _is_release_due(service, records, now):
-            reason = f"remove the constraint by which {service.name} has waited for its volumes"
-            yield UpdateService(service, with_constraints(service, others), reason, refusal_key)
+        due = None if service.is_job else _due_update(service, records, swarm, now)
+        if due and not pinning.refusal_of(records, service):
+            spec, reason = due
+            yield from pinning.update(records, service, spec, now, reason)
+
+
+def _due_update(
+    service: SwarmService, records: ClusterRecords, swarm: SwarmListing, now: float
+) -> tuple[JsonObject, str] | None:
+    """Return the spec that a service needs next, and the reason."""
+    name, hold = service.name, constraint(service.name)
+    others = [each for each in service.template.constraints if each != hold]
+    if not _holding(service, records.restores):
+        if not _is_release_due(service, records, swarm, now):
+            return None
+        reason = f"remove the constraint by which {name} has waited for its volumes"
+        return with_constraints(service, others), reason
+    if not is_held(service):
+        reason = f"add the constraint by which {name} waits for its volumes"
+        return with_constraints(service, [*others, hold]), reason
+    pinned = _due_pin(service, records, swarm, now)
+    return (pinned, f"pin {name} to its volumes") if pinned else None
 
 
 def _due_pin(
@@ -448,11 +454,15 @@ def _is_recorded_on_target(
     return all(target in locations.nodes_of(name) for name in restore.names)
 
 
-def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:
+def _is_release_due(
+    service: SwarmService, records: ClusterRecords, swarm: SwarmListing, now: float
+) -> bool:
     """Whether to release a service. A hold without a record stays: Consul may have lost data."""
     if not is_held(service):  # update it again, or a rollback would restore the constraint
         had_it = constraint(service.name) in service.previous_template.constraints
-        return had_it and not service.is_updating
+        # After an update that changes nothing, the Swarm would never schedule a waiting task.
+        is_waiting = any(t.is_wanted and not t.node_id for t in swarm.all_tasks_of(service))
+        return had_it and not (service.is_updating or is_waiting)
     own = [each for each in records.restores if service.name in each.services]
     if not own:
         return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.agent.features.volume_backups import pinning
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.operations.restore.waiting import POLL_S
 from nodeagent.core.errors import HostError, RefusedError
@@ -16,6 +17,7 @@ from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
+from nodeagent.spec.spec import NodeSpec
 
 
 def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
@@ -37,15 +39,18 @@ def unpinned(restore: VolumeRestore, swarm: SwarmListing) -> list[tuple[SwarmSer
     return [(service, spec) for service, spec in specs if spec != service.spec]
 
 
-def pin_services(host: Host, restore: VolumeRestore) -> None:
+def pin_services(spec: NodeSpec, host: Host, restore: VolumeRestore) -> None:
     """Pin the services; raises HostError. A task on the live copy keeps running."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
+        records = ClusterRecords.read(spec, host)
         left = unpinned(restore, SwarmListing.read(host))
         if not left:
             return
-        for service, spec in left:
-            if refusal := host.engine.swarm_update_service(service, spec):
+        for service, pinned in left:
+            if refusal := pinning.refusal_of(records, service):
                 raise HostError("add a constraint to", service.name, refusal)
+            for change in pinning.update(records, service, pinned, host.clock.now(), "pin it"):
+                change.apply(host)
     raise HostError("add a constraint to", left[0][0].name, "something else keeps updating it")
 
 

@@ -327,7 +327,7 @@ class RestoreOperation:
         lock.confirm()
         self._create_services(plan.planner.subject, plan.planner.missing, held)
         for move in plan.moves:
-            placement.pin_services(self.host, move)
+            placement.pin_services(self.spec, self.host, move)
 
     def _finish(self, plan: RestorePlan) -> None:
         """Wait until the volumes are in place and the services are up."""

@@ -227,7 +227,11 @@ class MovingCluster:
 
     def _update_service(self, seen, spec, is_by_nodeagent=True) -> str:
         if seen.version == self.others.get(seen.name, self.service).version:
-            entry = {"ID": seen.id, "Version": {"Index": seen.version + 1}}
+            entry = {
+                "ID": seen.id,
+                "Version": {"Index": seen.version + 1},
+                "PreviousSpec": seen.spec,
+            }
             updated = SwarmService({**entry, "Spec": copy.deepcopy(spec)})
             if seen.name in self.others:
                 self.others[seen.name] = updated
