@@ -25,7 +25,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import MIN_SAVE_FORMAT, VolumeRestore, WantedVolume
 from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import DataLock
@@ -96,7 +96,8 @@ class Move:
                 f"the Swarm has no service {self.subject}: see docker service ls. For a volume, "
                 "write volume/NAME"
             )
-        volume_plan.refuse_outdated(records.outdated(*records.nodes), self.directory)
+        outdated = records.outdated(*records.nodes, needed=MIN_SAVE_FORMAT)
+        volume_plan.refuse_outdated(outdated, self.directory)
         return records, swarm
 
     def _command(self, node: str) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.volume_records import (
     MIN_RESTORE_FORMAT,
+    MIN_SAVE_FORMAT,
     Location,
     VolumeBackup,
     VolumeRestore,
@@ -361,7 +362,7 @@ class VolumePlanner:
     def why_not_saved(self, restore: VolumeRestore) -> str:
         """Return why the source cannot back up its current data; "" if that is expected to work."""
         source = self.records.nodes[restore.source]
-        if outdated := self.records.outdated(restore.source, restore.node):
+        if outdated := self.records.outdated(restore.source, restore.node, needed=MIN_SAVE_FORMAT):
             return f"{outdated[0]} has an earlier release"
         if source.report.error:
             return f"the backups of {restore.source} fail: {source.report.error}"
