@@ -11,6 +11,7 @@ import yaml
 
 from nodeagent.core.errors import SpecError
 from nodeagent.laptop.deploy import versions
+from nodeagent.laptop.deploy.volume_plan import Additions
 from nodeagent.machine.docker.cli import DockerCli
 from tests.lab.standins import docker_client
 
@@ -148,7 +149,7 @@ def test_a_pin_and_a_version_change_nothing_else():
     def deployed(word, key="key"):
         text = f"{WEB}    ports: [443:443, 443:443/udp]\n    secrets: [word]\n"
         stack = read(text + "secrets: {word: {environment: WORD}}", WORD=word)
-        stack.add_constraint(stack.services["web"], "node.labels.a==true")
+        stack.add_to_spec(stack.services["web"], Additions(["node.labels.a==true"], False, ()))
         versions.name_versions(stack, versions.StoredFiles(key, {}, {}))
         merged = yaml.safe_load(DockerCli().stack_config(stack.files.copies()))
         web = merged["services"]["web"]
@@ -161,3 +162,19 @@ def test_a_pin_and_a_version_change_nothing_else():
 
     assert deployed("1") == deployed("1")
     assert len({deployed("1"), deployed("2"), deployed("1", "another cluster's key")}) == 3
+
+
+@pytest.mark.parametrize("labels", ["[a=1]", "{a: 1}"])
+@pytest.mark.parametrize("override", [None, "", "    deploy:\n"])
+def test_what_is_added_to_one_service_does_not_reach_another_through_an_anchor(labels, override):
+    text = ORDINARY.replace(
+        "{replicas: 2}", f"{{labels: {labels}, placement: {{constraints: [b]}}}}"
+    )
+    stack = read(text, *([] if override is None else [WEB + override]))
+    stack.add_to_spec(stack.services["web"], Additions(["pin"], True, ["web", "cron"]))
+    services = yaml.safe_load(DockerCli().stack_config(stack.files.copies()))["services"]
+    assert services["other"] == stack.merged["services"]["other"]
+    assert services["web"]["deploy"] == {
+        "labels": {"a": "1", "nodeagent.writes-with": "web,cron"},
+        "placement": {"constraints": ["b", "pin"], "max_replicas_per_node": 1},
+    }

@@ -8,6 +8,7 @@ import json
 import pkgutil
 import re
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,15 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.diagnose.units import units
-from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
+from nodeagent.shared.findings import (
+    DATA_CHECK,
+    LAYERS,
+    Check,
+    Facts,
+    Finding,
+    NotKnownError,
+    Verdict,
+)
 from nodeagent.shared.fixes import safe
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.reports import diagnose_report
@@ -121,6 +130,15 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
     if found[0].status not in ("info", "converging"):
         assert verdict.root_cause is not None
         assert verdict.root_cause.check.id == case.check, diagnose_report.headline(verdict)
+
+
+def test_a_fault_of_the_data_comes_before_any_other_failure() -> None:
+    [stray] = [each for each in ALL if each.check == DATA_CHECK]
+    hosts = [each for each in ALL if each.check.startswith("host.") and each.role == "server"]
+    other = next(each for each in hosts if judged(each)[1].outcome == "fail")
+    first = diagnose.diagnose(facts_of(replace(other, changes=other.changes | stray.changes)))
+    assert first.root_cause is not None
+    assert first.root_cause.check.id == DATA_CHECK
 
 
 @pytest.mark.parametrize(

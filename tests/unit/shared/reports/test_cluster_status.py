@@ -17,6 +17,7 @@ from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.expect import assert_golden
+from tests.unit.shared.volumes.cluster import service
 
 READY = "ready: manager in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3; 3 of 3 servers, leader 10.10.0.12"
 LAST = "TTL expired (last output before timeout follows): "
@@ -128,6 +129,25 @@ def test_every_node_is_in_the_table(scenario: str) -> None:
     cluster = cluster_status.read(SCENARIOS[scenario])
     assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
     assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
+    assert_fits(cluster, "cluster.schema.json")
+
+
+def test_each_fault_of_the_data_is_shown() -> None:
+    asked = on_a_manager(probes(agent("server1", READY)))
+    asked.files[str(paths.IDENTITY)] = '{"cluster": "demo"}'
+    names = ("shop_db", "staging_db")
+    writers = [service(f"{n}{v}", on=["id-server1"], Source=v) for v in "12" for n in names]
+    leader = {"ID": "id-server1", "Status": {"State": "ready"}, "ManagerStatus": {"Leader": True}}
+    lists = {
+        cluster_status.NODES_URL: [leader | {"Description": {"Hostname": "server1"}}],
+        cluster_status.SWARM_SERVICES_URL: [each.data for each, _ in writers],
+        cluster_status.ALL_TASKS_URL: [task.data for _, [task] in writers],
+        f"{cluster_status.CONSUL_API}/kv/nodeagent/demo/?recurse&stale": [],
+    }
+    asked.answers |= {url: HttpResponse(200, {}, body) for url, body in lists.items()}
+    cluster = cluster_status.read(asked)
+    assert [each["volumes"] for each in cluster["data_faults"]] == [["1"], ["2"]]
+    assert cluster_status.format_table(cluster, 80).count("both write to") == 2
     assert_fits(cluster, "cluster.schema.json")
 
 

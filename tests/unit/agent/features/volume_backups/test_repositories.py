@@ -141,6 +141,16 @@ def test_no_backup_of_the_last_two_days_expires() -> None:
     assert min(map(int, repositories.expired_of_volumes(backups, 3600, NOW))) > 48
 
 
+def test_no_backup_of_a_deleted_volume_expires() -> None:
+    backups = [
+        VolumeBackup("db", "w-1", str(age), NOW - age * HOUR_S, 1, "consistent", 100 - age, created)
+        for age in HOURS
+        for created in ["1" if age > 70 else "2"]
+    ]
+    assert max(map(int, repositories.expired_of_volumes(backups, 3600, NOW))) > 70
+    assert max(map(int, repositories.expired_of_volumes(backups, 3600, NOW, {"db": "1"}))) <= 70
+
+
 def test_a_cluster_removes_no_backup_of_another() -> None:
     backups = [
         ClusterBackup("", f"{lineage} {age}", NOW - age * HOUR_S, 1, "s", lineage)

@@ -1,0 +1,121 @@
+"""What is reported about a volume, whichever services and containers use it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.deploy.volume_plan import VolumePlanner
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.volumes import refuse_to_remove_data
+from nodeagent.shared.volumes.problems import find_problems
+from nodeagent.shared.volumes.writers import PARTNERS_LABEL
+from tests.unit.shared.volumes.cluster import NODES, PIN, cluster, service
+
+DIRECTORY = ClusterDirectory(Path("demo"), Mock())
+DB, STOPPED = service("shop_db"), service("shop_db", on=())
+CONCURRENT = {"nodeagent.concurrent": "true"}
+BIND = {"Type": "bind", "Source": "/srv/data"}
+DEVICE = {"DriverConfig": {"Options": {"o": "bind", "type": "none", "device": "/srv/data/"}}}
+ON_BIND_MOUNT = service("shop_db", **BIND)
+
+
+def deployed(name, *partners, **others):
+    return service(name, labels={PARTNERS_LABEL: ",".join([name, *partners])}, **others)
+
+
+PROBLEMS: dict[str, Any] = {
+    "has one writer": (cluster(DB), ""),
+    "has a renamed writer": (cluster(DB, service("shop_pg", day=2)), "two-writers"),
+    "has writers of one file": (cluster(DB, service("shop_cron")), ""),
+    "got a second program": (cluster(DB, service("shop_cron", day=2, image="cron")), ""),
+    "has recorded partners": (cluster(DB, deployed("shop_pg", "shop_db", day=2)), ""),
+    "has a left-over writer": (cluster(DB, deployed("shop_cron", image="cron")), "two-writers"),
+    "is in two stacks": (cluster(DB, service("staging_db")), "two-writers"),
+    "has a reader": (cluster(DB, service("report_db", ReadOnly=True)), ""),
+    "has a concurrent writer": (cluster(DB, service("blog_web", labels=CONCURRENT)), ""),
+    "has a stopped writer": (cluster(DB, service("staging_db", on=())), ""),
+    "has two replicas": (cluster(service("shop_db", on=["alder"] * 2)), "two-writers"),
+    "has a plain container": (cluster(DB, plain=("data",)), "two-writers"),
+    "is a bind mount of two stacks": (
+        cluster(ON_BIND_MOUNT, service("blog_db", Type="bind", Source="/srv/data/"), home=""),
+        "two-writers",
+    ),
+    "is a bind mount, and a volume's device": (
+        cluster(ON_BIND_MOUNT, service("blog_db", VolumeOptions=DEVICE), home=""),
+        "two-writers",
+    ),
+    "is a bind mount on two nodes": (
+        cluster(ON_BIND_MOUNT, service("blog_db", on=["birch"], **BIND), home=""),
+        "",
+    ),
+    "was deleted": (cluster(STOPPED, copies=()), "deleted"),
+    "was created again": (cluster(DB, identity="200.0"), "deleted"),
+    "has an unreadable identity": (cluster(DB, identity=""), ""),
+    "was removed with its service": (cluster(service("blog_db"), identity="200.0"), ""),
+    "has a second replica pending, and another copy": (
+        cluster(service("shop_db", on=NODES[:1], replicas=2), copies=NODES[:2]),
+        "stray",
+    ),
+    "had a copy for each replica": (cluster(STOPPED, copies=NODES, per_node=("data",)), ""),
+}
+
+
+@pytest.mark.parametrize("case", PROBLEMS)
+def test_what_is_reported_for_a_volume_that(case):
+    locations, kind = PROBLEMS[case]
+    assert [each.kind for each in find_problems(locations, "demo")] == kind.split()
+
+
+def plan(locations, *services, is_pruning=False):
+    in_file = [each for each, _ in services]
+    stack = in_file[0].stack
+    return VolumePlanner(stack, in_file, locations, DIRECTORY, ["deploy"], is_pruning).plan()
+
+
+DEPLOYMENTS: dict[str, Any] = {
+    "renames the writer": (cluster(DB), [service("shop_pg")], "deploy --prune"),
+    "adds a stack": (cluster(DB), [service("staging_db")], "scale --detach shop_db=0"),
+    "replaces Compose": (cluster(plain=("data",)), [DB], "alder -- docker stop -- by-hand"),
+    "uses a deleted volume": (cluster(STOPPED, copies=()), [DB], "demo shop_db --empty"),
+    "adds a writer to its file": (cluster(DB), [DB, service("shop_cron")], ""),
+    "adds a reader": (cluster(DB), [service("report_db", ReadOnly=True)], ""),
+    "adds a concurrent writer": (cluster(DB), [service("blog_web", labels=CONCURRENT)], ""),
+    "already has a second writer": (cluster(DB, service("staging_db")), [DB], ""),
+}
+
+
+@pytest.mark.parametrize("case", DEPLOYMENTS)
+def test_the_refusal_of_a_deployment_that(case):
+    locations, services, command = DEPLOYMENTS[case]
+    refusals = plan(locations, *services).refusals
+    assert len(refusals) == bool(command)
+    assert all(any(line.endswith(command) for line in each.advice) for each in refusals)
+
+
+def test_with_prune_a_renamed_service_takes_over_the_volume():
+    made = plan(cluster(DB), service("shop_pg"), is_pruning=True)
+    assert (made.refusals, made.removed, made.taken_over) == ([], [DB[0]], ["data"])
+
+
+@pytest.mark.parametrize("options", [{"ReadOnly": True}, {"labels": CONCURRENT}])
+def test_replicas_that_share_a_volume_are_pinned_without_a_limit(options):
+    added = plan(cluster(DB), service("blog_web", replicas=2, **options)).additions["blog_web"]
+    assert (added.pins, added.has_limit) == ([PIN], False)
+
+
+def test_a_volume_that_is_renamed_in_the_file_gets_a_warning():
+    [warning] = plan(cluster(DB), service("shop_db", Source="tables")).warnings
+    assert "`name: data`" in warning
+
+
+@pytest.mark.parametrize(("services", "subject"), [([STOPPED], "shop_db"), ([], "volume/data")])
+def test_a_node_with_a_live_copy_is_not_removed(services, subject):
+    remote = Mock(directory=DIRECTORY)
+    with pytest.raises(RefusedError, match=f"nodeagent move demo {subject} birch\n"):
+        refuse_to_remove_data(remote, cluster(*services, copies=NODES), "alder")
+    refuse_to_remove_data(remote, cluster(*services, copies=NODES), "birch")
