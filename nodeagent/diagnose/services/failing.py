@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
@@ -24,6 +25,7 @@ from nodeagent.agent.features.service_failures.records import (
     SwarmSnapshot,
 )
 from nodeagent.core import json_records
+from nodeagent.core.error_texts import DISK_FULL
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import HOUR_S, format_duration
 from nodeagent.diagnose.services import scheduler, writers
@@ -48,7 +50,7 @@ from nodeagent.machine.swarm.services import (
     SwarmTask,
 )
 from nodeagent.shared.findings import Severity
-from nodeagent.shared.fixes import Fix
+from nodeagent.shared.fixes import Fix, Fixes
 from nodeagent.shared.records.kv_keys import is_name
 from nodeagent.shared.service_state import (
     LONG_RUN_S,
@@ -531,6 +533,7 @@ def _explain_waiting_task(
     node = swarm.node_of(task)
     look = on_node(node.name, "nodeagent diagnose")
     evidence = [f"the Swarm says: {task.error}"] if task.error else []
+    fix: Fixes = ()
     if node.state != "ready":
         kind, limit_s = "node-down", ACCEPT_S
         cause = f"its task is assigned to {node.name}, which does not report to the Swarm"
@@ -550,8 +553,15 @@ def _explain_waiting_task(
     else:
         kind, limit_s = "task-not-started", ACCEPT_S
         cause = f"the Engine on {node.name} has been given its task, and has not started it yet"
+        errors = [each.error for each in swarm.tasks_of(service) if each.node_id == node.id]
+        if any(re.search(DISK_FULL, error) for error in errors):  # swarmkit agent/worker.go
+            evidence.append(
+                "an Engine whose disk is full loses track of its tasks; once there is free space, "
+                "the task has to be replaced"
+            )
+            fix = (update_command(service.name, "--force"),)
     explanation = Explanation(
-        kind=kind, cause=cause, nodes=(node.name,), evidence=tuple(evidence), look=(look,)
+        kind=kind, cause=cause, nodes=(node.name,), evidence=tuple(evidence), fix=fix, look=(look,)
     )
     return explanation, limit_s
 

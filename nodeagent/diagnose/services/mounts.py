@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from nodeagent.agent.features.service_failures.records import (
+    FULL_PERCENT,
     LocalVolume,
     MountSource,
     excerpt,
@@ -282,7 +283,6 @@ def _is_data_directory(source: str, target: str) -> bool:
 
 # -- Details for other failures
 
-FULL_PERCENT = 98
 
 _MISSING = ("program-not-found", "program-library-missing", "log-file-missing")
 _DENIED = ("log-permission-denied", "program-not-executable")
@@ -372,12 +372,7 @@ def _describe_source(task: TaskContext, source: MountSource) -> str:
 
 def _full_sources(task: TaskContext) -> list[MountSource]:
     writable = [mount.source for mount in task.template.mounts if not mount.is_read_only]
-    return [
-        each
-        for each in task.report.sources
-        if each.source in writable
-        and max(each.status.used_space_percent, each.status.used_inodes_percent) >= FULL_PERCENT
-    ]
+    return [each for each in task.report.sources if each.source in writable and each.is_full]
 
 
 def _describe_space(task: TaskContext, source: MountSource) -> str:

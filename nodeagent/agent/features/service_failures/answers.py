@@ -6,6 +6,7 @@ import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from nodeagent.agent.features.service_failures.records import (
     ENGINE_LOG_LINES,
@@ -74,6 +75,7 @@ class TaskReporter:
         reports = {
             each.signature: stored[each.signature] for each in requests if each.signature in stored
         }
+        reports = {key: _with_present_space(self.host, each) for key, each in reports.items()}
         unanswered = [
             each for each in requests if each not in self._answered or each.signature not in stored
         ]
@@ -127,6 +129,18 @@ class TaskReporter:
             if report.listeners is None or len(sample) > len(report.listeners):
                 updated[request.signature] = bounded_report(replace(report, listeners=sample))
         return updated
+
+
+def _with_present_space(host: Host, report: TaskReport) -> TaskReport:
+    """Update a report that has a full disk in it, since no new task may follow to replace it."""
+    sources = []
+    for source in report.sources:
+        status = None
+        if source.is_full:
+            with contextlib.suppress(HostError):
+                status = host.files.status(Path(source.path))
+        sources.append(replace(source, status=status or source.status))
+    return replace(report, sources=tuple(sources))
 
 
 # -- Diagnosis on request

@@ -39,6 +39,7 @@ MAX_REPORTS_BYTES = 131_072
 ENGINE_LOG_LINES = 1000  # that are searched for the errors of tasks
 MAX_FINDINGS = 100  # in a node's own diagnosis
 MAX_EXAMINED = 8  # ports, subnets, volumes or paths, each for one task
+FULL_PERCENT = 98
 
 MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
 MAX_QUOTE_LENGTH = 300
@@ -159,6 +160,10 @@ class MountSource:
     source: str  # as in the spec: a path, or a volume's name
     path: str
     status: FileStatus
+
+    @property
+    def is_full(self) -> bool:
+        return max(self.status.used_space_percent, self.status.used_inodes_percent) >= FULL_PERCENT
 
 
 @frozen_dataclass(kw_only=True)

@@ -17,6 +17,7 @@ from nodeagent.agent.features.service_failures.records import (
     MAX_FAILURES,
     ExplanationRequest,
     FailureRecord,
+    MountSource,
     NodeReports,
     SwarmSnapshot,
     TaskReport,
@@ -24,7 +25,7 @@ from nodeagent.agent.features.service_failures.records import (
 from nodeagent.core import json_records
 from nodeagent.diagnose.services import failing
 from nodeagent.diagnose.services.failures import Explanation, ServiceFailure
-from nodeagent.machine.model import ABSENT, JsonObject, Op
+from nodeagent.machine.model import ABSENT, FileStatus, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
@@ -147,6 +148,21 @@ def test_the_sockets_of_an_unhealthy_service_are_sampled_for_a_limited_time(clus
     assert not reporter.is_sampling
     stored = NodeReports.parse(cluster.world.kv[KEYS.task_reports(WORKER)].value)
     assert [each.listeners for each in stored.by_signature.values()] == [("0.0.0.0:80",)]
+
+
+def test_a_report_stops_calling_a_disk_full_when_space_is_freed(cluster, monkeypatch):
+    full = FileStatus(mode=0o40700, uid=0, gid=0, used_space_percent=100, used_inodes_percent=1)
+    sources = (MountSource(source="db", path="/db", status=full),)
+    report, host = TaskReport(task_id="t1", sources=sources), cluster.world.machines[WORKER].host
+    monkeypatch.setattr(task_report.NodeExaminer, "complete", lambda *_: report)
+    monkeypatch.setattr(host.files, "status", lambda _: replace(full, used_space_percent=8))
+    cluster.publish()
+    reporter = TaskReporter(host)
+    for percent in (100, 8):
+        reporter.answer(KEYS)
+        stored = NodeReports.parse(cluster.world.kv[KEYS.task_reports(WORKER)].value)
+        [answer] = stored.by_signature.values()
+        assert answer.sources[0].status.used_space_percent == percent
 
 
 def test_only_the_node_that_ran_the_task_is_believed(cluster: Cluster) -> None:
