@@ -167,6 +167,8 @@ VOLUMES_REPORT = VOLUMES / "report.json"
 BLOCKED_VOLUMES = VOLUMES / "blocked.json"  # those that await a restore
 KNOWN_REPOSITORIES = VOLUMES / "repositories"  # an empty file for each that this node has opened
 RESTIC_CACHE = VOLUMES / "cache"
+VOLUMES_RESERVE = VOLUMES / "reserve"  # is deleted to make room for the records of a move
+RESTIC_SCRATCH = Path("/dev/shm")  # in memory; for temporary files while the disk is full
 
 # Persistent state: `nodeagent push`, which writes these over SSH (laptop/push/)
 

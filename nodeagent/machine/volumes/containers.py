@@ -52,7 +52,21 @@ class VolumeEngine(DockerDaemon):
             client.remove_volume(name)
 
     def containers(self) -> list[ListedContainer]:
-        return self.listed_containers(JOIN_TIMEOUT_S)
+        """Return all containers, the oldest first, with the true state of those with mounts.
+
+        The Engine updates its list only after it has saved a container's state. One that ends while
+        the disk is full is thus listed as running until Docker restarts (moby
+        container/container.go, `CheckpointTo`).
+        """
+        containers = []
+        for listed in self.listed_containers(JOIN_TIMEOUT_S):
+            state = listed.state
+            if listed.mounts and state in ("running", "paused"):
+                with self._call("inspect a container of") as client, _ignore_other_state():
+                    state = "exited"  # if it has just been removed
+                    state = client.inspect_container(listed.id)["State"]["Status"]
+            containers.append(ListedContainer({**listed.data, "State": state}))
+        return containers
 
     def pause(self, container_ids: Iterable[str]) -> None:
         for container_id in container_ids:

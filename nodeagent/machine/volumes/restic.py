@@ -108,6 +108,7 @@ class Restic:
     variables: Mapping[str, Secret] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
     cache: Path | None = None
+    scratch: Path | None = None  # for temporary files, instead of the system's default
     is_read_only: bool = False
     run_process: Callable[[restic_process.Call, IO[bytes]], restic_process.ResticOutcome] = (
         restic_process.run
@@ -235,7 +236,7 @@ class Restic:
     ) -> tuple[int, str]:
         """Return the exit code and the output."""
         try:
-            with tempfile.TemporaryFile() as output:
+            with tempfile.TemporaryFile(dir=self.scratch) as output:
                 code = self._run_into(output, arguments, directory, timeout_s, allowed_codes)
                 output.seek(0)
                 return code, output.read().decode("utf-8", "replace")
@@ -280,6 +281,8 @@ class Restic:
             "RESTIC_REPOSITORY": self.address,
             "RESTIC_PASSWORD": self.password.reveal(),
         }
+        if self.scratch:
+            environment["TMPDIR"] = str(self.scratch)
         cache = f"--cache-dir={self.cache}" if self.cache else "--no-cache"
         return {
             "command": ["restic", cache, *_sftp_options(self.address, file_paths), *arguments],

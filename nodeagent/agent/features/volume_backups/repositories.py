@@ -18,7 +18,7 @@ from nodeagent.agent.features.volume_backups import schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed, HostError, RefusedError
-from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.quantities import DAY_S, HOUR_S, MIB
 from nodeagent.core.redaction import shorten
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.linux.apt import Apt
@@ -40,6 +40,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 PARTS = 30  # the daily check reads one of this many parts of a repository's data
 RETRY_S = HOUR_S  # for the daily maintenance, if the storage is unreachable
 MAX_ERROR_CHARACTERS = 400
+MIN_CACHE_BYTES = 256 * MIB  # with less free space, restic writes nothing to the disk
 # How the kernel, SFTP, rest-server, S3 and similar services report full storage.
 _FULL = re.compile(r"(?i)no space left|quota|insufficient storage|storage ?full|cap exceeded")
 # `restic check` ends with "contains errors" even if it merely failed to download a file. In that
@@ -55,8 +56,10 @@ def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic
     """Install restic and rsync if needed, and return the storage. All use of restic starts here."""
     address = spec.backups.volumes.repository or ""
     Apt(host.clock).install_missing({**packages_for(address), "rsync": "rsync"})
-    restic = with_credentials(address, credentials)
-    return replace(restic, cache=paths.RESTIC_CACHE, is_read_only=spec.rehearsal)
+    restic = replace(with_credentials(address, credentials), is_read_only=spec.rehearsal)
+    if host.files.free_bytes(paths.RESTIC_CACHE) < MIN_CACHE_BYTES:
+        return replace(restic, scratch=paths.RESTIC_SCRATCH)
+    return replace(restic, cache=paths.RESTIC_CACHE)
 
 
 def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = None) -> Storage:

@@ -64,7 +64,7 @@ class NodeSave:
         with blocking.exchange_lock(self.host):
             for place in places.values():
                 self._set_aside(place)
-        sources = {name: self._aside(place) for name, place in places.items()}
+        sources = {name: self._find_aside(name) or self._asides(places[name])[0] for name in places}
         backups = self._back_up(sources) if sources else {}
         node = self.host.network.hostname()
         lines = [f"{node} keeps the old copy of {name} in {sources[name]}" for name in sources]
@@ -75,13 +75,16 @@ class NodeSave:
         """Put the volumes back. Anything that is now in a volume's place is kept next to it."""
         with blocking.exchange_lock(self.host):
             for name, text in self.result.places.items():
-                place, aside = Path(text), self._aside(Path(text))
-                if directories.inode(aside) == self.result.inodes[name]:
+                place, aside = Path(text), self._find_aside(name)
+                if aside is not None:
                     directories.exchange(aside, place)
+                nested, flat = self._asides(place)
                 if directories.inode(place) != self.result.inodes[name]:
-                    raise HostError("put back", name, f"{aside} was removed")
-                if not directories.is_plain(aside):
-                    self.host.files.remove_tree(aside.parent)
+                    raise HostError("put back", name, f"{nested} was removed")
+                if not directories.is_plain(nested):
+                    self.host.files.remove_tree(nested.parent)
+                if not directories.is_plain(flat):
+                    self.host.files.remove(flat)
         self._update(state="returned", message="")
 
     def _find_places(self) -> dict[str, Path]:
@@ -102,14 +105,27 @@ class NodeSave:
 
     def _set_aside(self, place: Path) -> None:
         if not blocking.is_set_aside(place):
-            aside = self._aside(place)
-            self.host.files.make_private_directory(aside.parent)
+            aside, flat = self._asides(place)
+            try:
+                self.host.files.make_private_directory(aside.parent)
+            except HostError:  # a full disk has no block for a directory, but a link needs none
+                aside = flat
             self.host.files.link(aside, Path(place.name + blocking.SET_ASIDE_SUFFIX))
             directories.exchange(aside, place)
 
-    def _aside(self, place: Path) -> Path:
+    def _asides(self, place: Path) -> tuple[Path, Path]:
+        """Return where a volume is set aside, and where instead on a full disk.
+
+        The first path keeps the directory's name, so that restic finds its unchanged files.
+        """
         purpose = "before-move" if self.granted.changes_node else "before-restore"
-        return blocking.beside(place, purpose, self.granted.id) / place.name
+        holder = blocking.beside(place, purpose, self.granted.id)
+        return holder / place.name, holder.with_name(f"{holder.name}.data")
+
+    def _find_aside(self, name: str) -> Path | None:
+        asides = self._asides(Path(self.result.places[name]))
+        inode = self.result.inodes[name]
+        return next((each for each in asides if directories.inode(each) == inode), None)
 
     def _back_up(self, sources: Mapping[str, Path]) -> dict[str, VolumeBackup]:
         """Stop the tasks and take the snapshots. The repository is opened while the tasks stop."""

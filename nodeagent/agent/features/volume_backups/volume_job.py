@@ -32,6 +32,7 @@ from nodeagent.agent.features.volume_backups.set_aside import NodeSave
 from nodeagent.agent.steps.disruption import own_shared_storage
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import MIB
 from nodeagent.core.redaction import safe_line, shorten
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
@@ -56,6 +57,7 @@ log = logging.getLogger(__name__)
 
 MAX_RESULTS = 50  # restore results to keep; they prevent a restore from running twice
 MAX_SAVES = 20
+RESERVE_BYTES = 8 * MIB
 POLL_S = 0.2  # for the grant, between two phases of a restore
 _SERVERS_ARE_OLDER = "this node has a newer nodeagent than the servers"
 _UPGRADE = "finish the upgrade first, with nodeagent push CLUSTER --upgrade"
@@ -126,6 +128,7 @@ class VolumeJob:
         names = [state.name for state in states if state.is_active]
         if not names:
             return True
+        self._reserve_space(grant)
         restic = self._restic(grant.repository, grant.password, grant)
         repositories.prepare(self.host, restic)
         self._update(maintenance=self.report.maintenance.continued_for(restic.address, now))
@@ -144,6 +147,13 @@ class VolumeJob:
                 for name in group.names:
                     self._update_volume(name, remark=repositories.describe_error(error))
         return has_stored_all
+
+    def _reserve_space(self, grant: Grant) -> None:
+        """Keep a file that the agent deletes when volumes have to leave, even from a full disk."""
+        files = self.host.files
+        is_due = not grant.saves and not files.exists(paths.VOLUMES_RESERVE)
+        if is_due and files.free_bytes(paths.VOLUMES) > repositories.MIN_CACHE_BYTES:
+            files.write(paths.VOLUMES_RESERVE, "-" * RESERVE_BYTES, 0o600)
 
     def _back_up_group(
         self,

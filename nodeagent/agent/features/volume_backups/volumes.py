@@ -56,6 +56,7 @@ class VolumesState:
     published_text: str = field(default="", repr=False)
     entries: Entries = field(default_factory=dict)
     is_classic: bool = False
+    has_reserve: bool = False
     now: float = 0.0
     cluster: tuple[ClusterRecords, SwarmListing, ServerSecrets] | None = None
 
@@ -81,6 +82,7 @@ def observe(spec: NodeSpec, host: Host) -> VolumesState:
         return replace(state, is_classic=True)
     text = schedule.published_text(host)
     state = replace(state, published_text=text, entries=readable_entries(spec, host))
+    state = replace(state, has_reserve=host.files.exists(paths.VOLUMES_RESERVE))
     secrets = read_node_secrets(spec, host)[0].secrets
     if not isinstance(secrets, ServerSecrets):
         return state
@@ -106,11 +108,13 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
         reason = "report on this node's volumes to the servers"
         return change(UpdateRecord(report_key, state.published_text, published.index, reason))
     grant_text = _own_grant(state, state.entries.get(grant_key, ABSENT).value)
+    grant = json_records.parse(Grant, grant_text)
+    if grant and grant.saves and state.has_reserve:
+        return change(RemoveFile(paths.VOLUMES_RESERVE))
     if grant_text and grant_text != state.grant_text:
         return change(WriteSecret(paths.VOLUMES_GRANT, Secret(grant_text)))
     if state.cluster is None:
         plan = _done(state, has_grant=bool(grant_text), waiting=[])
-        grant = json_records.parse(Grant, grant_text)
         is_restoring = grant and (grant.restores or grant.saves)
         return replace(plan, is_pending=True, poll_s=RESTORE_POLL_S) if is_restoring else plan
     records, swarm, secrets = state.cluster

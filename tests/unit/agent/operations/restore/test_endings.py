@@ -1,4 +1,4 @@
-"""Every restore and move ends, even if its service never starts again."""
+"""Every restore and move ends, even if its service never starts again, or a disk is full."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import shutil
 import pytest
 
 from nodeagent.agent.features.volume_backups.restore_coordinator import START_PATIENCE_S
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.shared.backups import holds
 from tests.unit.agent.operations.restore.test_locking import interrupt_once_recorded
 from tests.unit.agent.operations.restore.test_moves import (
@@ -73,3 +76,23 @@ def test_volumes_that_cannot_be_put_back_are_restored_from_their_backup(cluster)
     cluster.before_round, cluster.may_go_back = lambda: None, True
     cluster.type(restore)
     assert_settled_on(cluster, "worker21")
+
+
+@pytest.mark.parametrize(("does_storage_fail", "home"), [(False, "worker22"), (True, "worker21")])
+def test_a_move_needs_no_new_directory_on_a_full_disk(
+    cluster, monkeypatch, does_storage_fail, home
+):
+    def make_directory(_files, path):
+        if "worker21" in path.parts:
+            raise HostError("make the directory", path, "No space left on device")
+        path.mkdir(exist_ok=True)
+
+    monkeypatch.setattr(LocalFiles, "make_private_directory", make_directory)
+    cluster.back_up()
+    assert cluster.hosts["worker21"].files.exists(paths.VOLUMES_RESERVE)
+    if does_storage_fail:
+        fail_storage_once_set_aside(cluster)
+    assert advice_after(cluster, MOVE) == [MOVE] * does_storage_fail
+    assert not cluster.hosts["worker21"].files.exists(paths.VOLUMES_RESERVE)
+    assert bool(list(cluster.top.glob("*/*/_data.before-move-*"))) != does_storage_fail
+    assert_settled_on(cluster, home)
