@@ -33,7 +33,8 @@ KINDS = ("service", "stack", "volume", "secret", "config", "network")
 USAGE = """\
 %(prog)s [CLUSTER] [WHAT] [--list | --json]
        %(prog)s [CLUSTER] WHAT [--at TIME] [--from NAME] [--node NAME]
-                         [--as NAME] [--keep VOLUME | --empty] [--plan]
+                         [--as NAME [--backup-first]]
+                         [--keep VOLUME | --empty] [--plan]
        %(prog)s CLUSTER --machines FILE [--at TIME] [--from NAME]
                          [--rehearse] [--file FILE] [--plan]"""
 
@@ -80,6 +81,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument("--list", action="store_true", help="list all backups instead of restoring")
     parser.add_argument("--json", action="store_true", help="print that list as JSON")
+    about = "with --as: back up the original volumes first, and restore those backups"
+    parser.add_argument("--backup-first", action="store_true", help=about)
     add_relay_options(parser)
     parser.set_defaults(only_reads=_only_lists)
 
@@ -135,6 +138,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _options_for_one_subject(arguments: argparse.Namespace) -> dict[str, Any]:
     options = {"--node": arguments.node, "--as": arguments.new_name}
+    options |= {"--backup-first": arguments.backup_first}
     return options | {"--keep": arguments.keep, "--empty": arguments.empty}
 
 
@@ -158,6 +162,9 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
     if kind in ("secret", "config", "network"):
         options = _options_for_one_subject(arguments) | {"--as": ""}
         refuse_options(options | {"--list": arguments.list or arguments.json}, "is for volumes")
+    if arguments.backup_first:
+        refuse_options({"--at": selection.at}, "cannot be combined with --backup-first")
+        refuse_options({"--backup-first": not arguments.new_name}, "needs --as")
     if arguments.empty:
         options = _options_for_one_subject(arguments) | {"--empty": False}
         refuse_options(options, "cannot be combined with --empty, which restores no volumes")
@@ -172,6 +179,7 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
         words += [f"{option}={value}"] if value else []
     words += [f"--keep={name}" for name in arguments.keep or ()]
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
+    words += ["--backup-first"] * arguments.backup_first
     words += [arguments.what] if arguments.what else []
     answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
     return restore.relay(open_cluster(Path(arguments.directory)), "restore", words, answers)
@@ -201,6 +209,7 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
         tuple(arguments.keep or ()),
         arguments.empty,
         arguments.plan,
+        arguments.backup_first,
     )
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)

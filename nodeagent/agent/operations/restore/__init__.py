@@ -3,6 +3,7 @@
 - restore.py resolves the request, prints the plan and records it.
 - volume_plan.py chooses the volumes, their snapshots and their nodes.
 - together.py refuses a plan that would leave a service with volumes on two nodes.
+- originals.py checks whether a volume that is restored under another name has newer data.
 - locking.py keeps other commands away from those volumes and nodes.
 - recording.py writes the plan to Consul in one transaction.
 - placement.py constrains services whose volumes go to another node.

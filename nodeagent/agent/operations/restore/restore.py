@@ -16,7 +16,14 @@ from functools import cached_property
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
-from nodeagent.agent.operations.restore import locking, placement, recording, together, waiting
+from nodeagent.agent.operations.restore import (
+    locking,
+    originals,
+    placement,
+    recording,
+    together,
+    waiting,
+)
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
@@ -84,6 +91,7 @@ class RestorePlan:
     ended: Sequence[VolumeRestore] = ()  # earlier restores, which these replace
     begun: Sequence[VolumeRestore] = ()  # by an earlier run of the same command
     moves: Sequence[VolumeRestore] = ()  # those whose services get a pin
+    remarks: Sequence[str] = ()  # the last of the lines, which are repeated at the end
 
     @property
     def changes_nothing(self) -> bool:
@@ -117,12 +125,17 @@ class RestoreOperation:
     given_backup: contents.Backup | None = field(
         default=None, repr=False
     )  # the only source of objects
+    _new_backups: originals.NewBackups | None = None
 
     def run(self) -> None:
         if not self.spec.is_server:
             raise RefusedError("only a server can restore: run it on one")
         if self.request.kind in ("secret", "config", "network"):
             self._restore_object()
+            return
+        if self._is_backup_due():
+            self.say("Backing up the volumes.")
+            replace(self, _new_backups=originals.back_up(self.spec, self.host)).run()
             return
         plan = self._first_plan()
         for line in plan.lines:
@@ -141,6 +154,15 @@ class RestoreOperation:
             self._finish(recorded)
 
     # -- Planning
+
+    def _is_backup_due(self) -> bool:
+        request = self.request
+        if not request.is_backed_up_first or request.is_plan or self._new_backups:
+            return False
+        if not self.spec.backups.volumes.repository or self.spec.rehearsal:
+            raise RefusedError("--backup-first needs a storage that this cluster can write to")
+        restores = ClusterRecords.read(self.spec, self.host).restores
+        return not any(r.is_running and r.command == request.whole_command for r in restores)
 
     def _read_cluster(self) -> VolumePlanner:
         swarm = SwarmListing.read(self.host)
@@ -203,7 +225,9 @@ class RestoreOperation:
     def _plan_volumes(self, planner: VolumePlanner, wanted: Sequence[VolumeRestore]) -> RestorePlan:
         records, swarm = planner.records, planner.swarm
         choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
-        chosen = together.checked(planner, [each.restore for each in choices])
+        chosen = [each.restore for each in choices]
+        remarks = originals.remarks(planner, chosen, self._new_backups)
+        chosen = together.checked(planner, chosen)
         ended = planner.superseded(chosen)
         if not recording.fits_one_transaction(records, [*chosen, *ended]):
             raise too_large_error(self.request, chosen)
@@ -223,7 +247,9 @@ class RestoreOperation:
         for move in moves:
             lines += placement.stack_file_lines(move, swarm)
         question = f"Restore {self.request.name} in cluster {self.spec.cluster}?"
-        return RestorePlan(planner, lines, question, restores, ended, moves=moves)
+        return RestorePlan(
+            planner, [*lines, *remarks], question, restores, ended, moves=moves, remarks=remarks
+        )
 
     def _check_replicas(self, restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
         """Refuse if a replica that is stopped for its restore could start next to another one."""
@@ -348,6 +374,8 @@ class RestoreOperation:
                     self.say(f"  {shlex.join(command)}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
+        for line in plan.remarks:
+            self.say(line)
 
     def _restore_object(self) -> None:
         request = self.request
@@ -450,6 +478,11 @@ class RestoreOperation:
             }
         else:
             stored = {each.volume for each in self._all_volumes.volumes}
+            if (
+                not self.request.selection.at
+            ):  # one that has no backup must not be left out silently
+                locations = ClusterRecords.read(self.spec, self.host).locations(swarm)
+                stored.update(name for name in locations.volumes if locations.nodes_with_copy(name))
             of_stack = [name for name in stored if name.startswith(f"{old}_")]
             names = {f"{new}{name.removeprefix(old)}": name for name in of_stack}
         if not names:

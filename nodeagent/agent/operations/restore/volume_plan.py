@@ -50,6 +50,7 @@ class RestoreRequest:
     keep: tuple[str, ...] = ()  # volumes that are left as they are
     is_empty: bool = False  # --empty: no volume is restored
     is_plan: bool = False
+    is_backed_up_first: bool = False  # --backup-first
 
     @property
     def command(self) -> list[str]:
@@ -63,7 +64,8 @@ class RestoreRequest:
 
     @property
     def whole_command(self) -> tuple[str, ...]:
-        return (*self.command, *self.selection.words, *["--empty"] * self.is_empty)
+        flags = ["--empty"] * self.is_empty + ["--backup-first"] * self.is_backed_up_first
+        return (*self.command, *self.selection.words, *flags)
 
     def part_for(self, restore: VolumeRestore) -> RestoreRequest:
         """Return the request for only one of the restores that this request consists of."""
@@ -106,8 +108,7 @@ class VolumePlanner:
     @property
     def begun(self) -> list[VolumeRestore]:
         """The restores that the same command has recorded, if some still run, on live nodes."""
-        command = self.request.whole_command
-        own = [each for each in self.records.restores if each.command == command]
+        own = [each for each in self.records.restores if each.command == self.request.whole_command]
         running = [each for each in own if each.is_running]
         if not running or any(each.node not in self.records.nodes for each in running):
             return []

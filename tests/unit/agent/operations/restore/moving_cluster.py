@@ -392,4 +392,5 @@ class MovingCluster:
         keep = tuple(value for option, value in itertools.pairwise(words) if option == "--keep")
         request = replace(request, node=options.get("--node", ""), new_name=options.get("--as", ""))
         request = replace(request, keep=keep, is_empty="--empty" in words)
+        request = replace(request, is_backed_up_first="--backup-first" in words)
         RestoreOperation(spec, own_host, Mock(), request, self.said.append, self.confirm).run()

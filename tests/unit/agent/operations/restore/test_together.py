@@ -32,7 +32,7 @@ def rows(cluster, node, volume):
 
 
 @pytest.mark.parametrize(
-    "what", ["app --keep log", "volume/tables --keep log", "volume/log --as tables"]
+    "what", ["app --keep log", "volume/tables --keep log", "volume/log --as tables --at 2030-01-01"]
 )
 def test_a_volume_that_is_not_restored_is_moved_by_the_printed_commands(stopped, what):
     (stopped.engines["worker21"].place("log") / "rows").write_text("newer")
