@@ -17,7 +17,7 @@ import math
 import shlex
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -285,6 +285,7 @@ class Chooser:
     services: Mapping[str, SwarmService]  # all of the cluster, by name
     default_end: float = math.inf  # if the selection has no time
     recorded: Collection[str] = ()  # the volumes for which a restore's repository is not a guess
+    identities: Mapping[str, str] = field(default_factory=dict)  # of their live copies, if known
 
     def choose(self, restore: VolumeRestore) -> Choice:
         """Choose one run for all of a restore's volumes; raises HostError.
@@ -299,6 +300,8 @@ class Chooser:
             raise HostError("read the repository", restore.repository, cause)
         own = named or [each for each in candidates if each.repository in self.own_repositories]
         run = self._best_run(own, names, restore.repository)
+        if run is not None and any(map(self._is_before_a_move, run.backups.values())):
+            run = self._best_run(own, names)
         if run is None:
             return self._without_run(restore, own)
         chosen = [replace(each, backup=run.backups[each.stored_name]) for each in restore.volumes]
@@ -353,8 +356,21 @@ class Chooser:
         """
         if backup.role in ("replaced", "precopy"):
             return self.selection.is_exact and backup.taken_at == self._end
-        is_named = self.selection.names(backup, restore.names)
-        return backup.role != "stray" or is_named or backup.repository == restore.repository
+        if backup.role != "stray" or self.selection.names(backup, restore.names):
+            return True
+        # The owner may have made that copy the live one, or a move has replaced it.
+        is_live = self.identities.get(backup.volume, "") in ("", backup.created)
+        is_replaced = not is_live or self._is_before_a_move(backup)
+        return backup.repository == restore.repository and not is_replaced
+
+    def _is_before_a_move(self, backup: VolumeBackup) -> bool:
+        """Whether a later move shows that another node had the live copy after this snapshot."""
+        return any(
+            each.role == "precopy" and each.taken_at > backup.taken_at
+            for each in self.stored.volumes
+            if each.volume == backup.volume and each.repository != backup.repository
+            if each.repository in self.own_repositories
+        )
 
     def _best_run(
         self, backups: Sequence[VolumeBackup], names: Collection[str], preferred: str = ""
@@ -432,7 +448,9 @@ class Chooser:
             if is_later and is_in_use and chosen.volume in self.recorded:
                 continue
             has_ended = is_same_repository or last.taken_at < created_at
-            is_older = has_ended or (is_in_use and _created_at(other) < created_at)
+            # A move creates the new directory before it takes the last backup of the old one.
+            has_moved = last.repository in self.own_repositories and last.taken_at <= since
+            is_older = has_ended or ((is_in_use or has_moved) and _created_at(other) < created_at)
             if (self.selection.is_exact and has_ended) or (chosen.is_restored and is_older):
                 continue
             if is_same_repository or last.node == chosen.node:
@@ -583,6 +601,7 @@ def _describe(backups: Sequence[VolumeBackup]) -> str:
     sizes = [each.size for each in backups]
     size = f" ({format_size(sum(sizes))})" if min(sizes) >= 0 else ""
     remark = ", NOT consistent" * any(each.consistency == "inconsistent" for each in backups)
+    remark += ", a stray copy" * (first.role == "stray")
     return f"{names} as backed up on {first.node} on {format_time(first.taken_at)}{size}{remark}"
 
 

@@ -292,9 +292,9 @@ class VolumePlanner:
         stored = replace(stored, cluster=(), volumes=list(filter(self._is_offered, stored.volumes)))
         own = self.records.repository_names | {each.repository for each in wanted}
         recorded = [name for each in wanted for name in each.names if self.recorded_node(name)]
-        chooser = choice.Chooser(
-            stored, request.selection, self.now, own, self.services, recorded=recorded
-        )
+        identities = {name: at.identity for name, at in self.locations.history.volumes.items()}
+        chooser = choice.Chooser(stored, request.selection, self.now, own, self.services)
+        chooser = replace(chooser, recorded=recorded, identities=identities)
         choices = [chooser.choose(restore) for restore in wanted]
         for each in choices:
             if each.missing:

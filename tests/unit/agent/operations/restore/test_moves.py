@@ -242,6 +242,27 @@ def test_the_volumes_of_a_removed_service_are_moved_together(cluster):
     assert_settled_on(cluster, "worker22")
 
 
+@pytest.mark.parametrize(
+    ("stray", "nodes"),
+    [("worker22", ["worker22"]), ("", ["worker22", "worker21"])],
+    ids=["onto a node with a stray copy", "there and back"],
+)
+def test_a_restore_takes_the_last_backup_of_a_move(cluster, stray, nodes):
+    if stray:
+        cluster.deploy(f"node.hostname=={stray}")
+        cluster.rounds(2)
+        cluster.back_up()
+        cluster.deploy("node.hostname==worker21")
+    for node in nodes:
+        cluster.round()
+        before = list(cluster.rows)
+        cluster.type(f"nodeagent move demo db {node}")
+    assert "is back" not in str(cluster.said)
+    cluster.may_go_back = True
+    cluster.type(RESTORE)
+    assert (cluster.is_on_live_copy, set(before) <= set(cluster.rows)) == (True, True)
+
+
 class Play:
     """One history. After each event, the owner follows what is reported."""
 
