@@ -59,5 +59,8 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(f"this is cluster {directory}, and {word} is not a cluster directory")
     service, node, ask = arguments.service, arguments.node.lower(), question_for(arguments)
     end_with_relay(arguments)
-    Move(local.spec, local.host, service, node, directory, say, ask, arguments.plan).run()
+    move = Move(
+        local.spec, local.host, service, node, directory, say, ask, arguments.plan, local.tools
+    )
+    move.run()
     return Exit.OK

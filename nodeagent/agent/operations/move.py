@@ -8,6 +8,7 @@ interrupted.
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
@@ -18,14 +19,23 @@ from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
-from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.core import json_records
+from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
+from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.records.volume_records import MIN_SAVE_FORMAT, VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import (
+    MIN_SAVE_FORMAT,
+    RegistryLogins,
+    VolumeRestore,
+    WantedVolume,
+)
 from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import DataLock
@@ -46,6 +56,7 @@ class Move:
     say: Callable[[str], None]
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     is_plan: bool = False
+    tools: BackupTools | None = None  # to read the services' registry logins
     _advice: list[str] = field(default_factory=list)  # is repeated at the end
 
     def run(self) -> None:
@@ -283,15 +294,27 @@ class Move:
             source_id=records.nodes[move.source].consul_id,
         )
         advice = list(placement.stack_file_lines(move, SwarmListing.read(self.host)))
+        logins = self._share_logins(move, records)
         lock.confirm()
         placement.pin_services(self.spec, self.host, move)
         for _ in range(recording.MAX_ATTEMPTS):
             records = ClusterRecords.read(self.spec, self.host)
             [ops] = recording.transactions(records, self._records_of(move, records))
-            if lock.transact(*ops):
+            if lock.transact(*ops, *logins):
                 self._advice.extend(advice)
                 return move
         raise locking.outdated_plan_error(move.command)
+
+    def _share_logins(self, move: VolumeRestore, records: ClusterRecords) -> list[Op]:
+        """Return the write that lets the target pull private images; the API hides their logins."""
+        services, logins = SwarmListing.read(self.host).services_of(move), {}
+        if self.tools is not None and services:
+            with contextlib.suppress(HostError, ValueError):
+                store = self.tools.read_swarm_store(swarm_mode.data_root(self.host) / "swarm")
+                logins = {each.name: store.registry_auth(each.id) for each in services}
+        known = RegistryLogins({name: login for name, login in logins.items() if login})
+        key = records.keys.registry_logins(move.id)
+        return [Op("set", key, json_records.dump(known))] if known.by_service else []
 
     def _records_of(self, move: VolumeRestore, records: ClusterRecords) -> list[VolumeRestore]:
         """Return a move and the earlier restores that end with it; raises RefusedError."""

@@ -176,7 +176,7 @@ def own_data_work(spec: NodeSpec, host: Host) -> str:
     for restore in grant.restores:
         if report.restores.get(restore.id, RestoreResult()).state != "failed":
             names = [volume.name for volume in restore.volumes]
-            return describe_use(node, names, is_move=restore.is_precopy)
+            return describe_use(node, names, is_move=restore.is_move or restore.is_precopy)
     return ""
 
 

@@ -427,11 +427,13 @@ class DockerDaemon:
         ):
             file.writelines(client.get_image(image, SAVE_CHUNK_BYTES))
 
-    def pull_image(self, image: str, alive: Callable[[], None]) -> None:
-        """The SDK takes the credentials from root's ~/.docker/config.json, or a helper it names."""
+    def pull_image(
+        self, image: str, alive: Callable[[], None], login: JsonObject | None = None
+    ) -> None:
+        """Without a login, the SDK takes one from root's ~/.docker/config.json, or its helper."""
         operation = f"pull {image} into"
         with self._call(operation, IMAGE_TIMEOUT_S) as client:
-            for message in client.pull(image, stream=True, decode=True):
+            for message in client.pull(image, stream=True, decode=True, auth_config=login):
                 alive()
                 self._raise_stream_error(operation, message)
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.client
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from nodeagent.core import paths
+from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
 from nodeagent.machine.network.api_errors import ApiError
@@ -67,6 +68,14 @@ class VolumeEngine(DockerDaemon):
                     state = client.inspect_container(listed.id)["State"]["Status"]
             containers.append(ListedContainer({**listed.data, "State": state}))
         return containers
+
+    def pull_if_missing(self, image: str, registry_auth: str) -> None:
+        """Pull an image with a service's login, in the form of the header X-Registry-Auth."""
+        login = None
+        with contextlib.suppress(ValueError):
+            login = json_text.parse(base64.urlsafe_b64decode(f"{registry_auth}=="))
+        if not self.has_image(image):
+            self.pull_image(image, lambda: None, login if isinstance(login, dict) else None)
 
     def pause(self, container_ids: Iterable[str]) -> None:
         for container_id in container_ids:

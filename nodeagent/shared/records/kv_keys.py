@@ -222,6 +222,10 @@ class KvKeys:
         """Which volumes a machine's restic repository contains."""
         return f"{self.prefix}volumes/repositories/{name}"
 
+    def registry_logins(self, restore_id: str) -> str:
+        """What the target of a move needs to pull its services' images, until it has done so."""
+        return f"{self.prefix}volumes/logins/{restore_id}"
+
     def volume_restore(self, restore_id: str) -> str:
         """Which volumes a node should restore, or has restored."""
         return f"{self.prefix}volumes/wanted/{restore_id}"

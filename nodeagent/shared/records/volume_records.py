@@ -397,6 +397,9 @@ class GrantedRestore:
     is_retried: bool  # only while a service waits for it, or it could surprise the owner days later
     may_exchange: bool  # all of its batch is downloaded, and its services are held
     is_precopy: bool = False  # other backups will replace these before the exchange
+    is_move: bool = False
+    # The images to pull while the services still run elsewhere, each with its login or "".
+    images: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 @frozen_dataclass
@@ -440,6 +443,13 @@ class Grant:
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
     # The identities of the volumes that were deleted by mistake, whose backups must not expire.
     deleted: Mapping[str, str] = field(default_factory=dict)
+
+
+@frozen_dataclass
+class RegistryLogins:
+    """The value of `KvKeys.registry_logins`."""
+
+    by_service: Mapping[str, str] = field(repr=False)  # as in the header X-Registry-Auth
 
 
 @frozen_dataclass

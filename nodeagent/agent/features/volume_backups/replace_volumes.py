@@ -9,6 +9,7 @@ been exchanged.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -33,6 +34,8 @@ from nodeagent.shared.records.volume_records import (
     WantedVolume,
 )
 from nodeagent.shared.reports.restore_list import consequence
+
+log = logging.getLogger(__name__)
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
 _BY_HAND = "restore it with restic itself"
@@ -72,7 +75,12 @@ class NodeRestore:
         if outdated and self.result.state != "downloaded":  # otherwise it answered a moment ago
             restic.try_reading()
         for volume, backup in outdated:
-            self._download(volume.name, backup, restic, is_precopy=granted.is_precopy)
+            self._download(volume.name, backup, restic, granted)
+        for image, registry_auth in granted.images.items():
+            try:
+                self.engine.pull_if_missing(image, registry_auth)
+            except HostError as error:  # the Swarm tries again, perhaps with a login that we lack
+                log.warning("%s", error)
         self._record(state="downloaded")
 
     def _is_snapshot_of(self, backup: VolumeBackup, volume: Volume | None, place: Path) -> bool:
@@ -116,7 +124,7 @@ class NodeRestore:
                 blocking.block_if_empty(self.host, path)
 
     def _download(
-        self, name: str, backup: VolumeBackup, restic: Restic, *, is_precopy: bool
+        self, name: str, backup: VolumeBackup, restic: Restic, granted: GrantedRestore
     ) -> None:
         """Download one snapshot. restic 0.17 and later update an earlier download in place."""
         earlier, version = self.result.downloads[name], restic.version()
@@ -131,7 +139,7 @@ class NodeRestore:
             if missing > 0:
                 cause = f"it needs {format_size(missing)} more in {download.parent}"
                 raise HostError("restore", name, cause)
-        if is_precopy and version < UPDATE_SINCE:
+        if granted.is_precopy and version < UPDATE_SINCE:
             return
         files.make_private_directory(download)
         try:
@@ -145,7 +153,9 @@ class NodeRestore:
             raise DamagedBackup("restore", name, "its snapshot does not contain exactly one volume")
         directories.flush(download)
         line = f"{name} is back, as it was on {format_time(backup.taken_at)}"
-        if backup.consistency != "consistent":
+        if granted.is_move:
+            line = f"{name} has arrived from {backup.node}"
+        elif backup.consistency != "consistent":
             line += f"; that backup {consequence(backup)}"
         done = replace(self.result.downloads[name], inode=directories.inode(stored[0]), line=line)
         self._record_download(name, done)

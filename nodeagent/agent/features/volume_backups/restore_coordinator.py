@@ -113,6 +113,10 @@ def _await_lost_volumes(
 
 
 def _advance_restores(records: ClusterRecords, swarm: SwarmListing, now: float) -> Iterator[Change]:
+    early = [each for each in records.restores if each.state in ("copying", "downloading")]
+    logins = {key for key in records.entries if key.startswith(records.keys.registry_logins(""))}
+    if unused := logins - {records.keys.registry_logins(each.id) for each in early}:
+        yield DeleteKeys(tuple(sorted(unused)), "forget the registry logins of a move")
     for restore in records.restores:
         is_needed = restore.replaces or any(map(is_held, swarm.services_of(restore)))
         if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:

@@ -34,6 +34,7 @@ from nodeagent.shared.records.volume_records import (
     GrantedRestore,
     GrantedSave,
     NodeVolumes,
+    RegistryLogins,
     VolumeRestore,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -188,7 +189,7 @@ def _grant_changes(
             records.credentials,
             _service_labels(name, swarm),
             records.requested_at,
-            restores=tuple(_granted(restore, swarm, secrets) for restore in own),
+            restores=tuple(_granted(restore, records, swarm, secrets) for restore in own),
             saves=tuple(_granted_save(restore, swarm) for restore in saves),
             strays=tuple(strays.get(name, ())),
             deleted={volume: at.identity for volume, at in deleted.items() if at.node == name},
@@ -225,7 +226,9 @@ def _service_labels(node: str, swarm: SwarmListing) -> dict[str, dict[str, str]]
     return {name: labels[name] for name in sorted(labels) if labels[name]}
 
 
-def _granted(restore: VolumeRestore, swarm: SwarmListing, secrets: ServerSecrets) -> GrantedRestore:
+def _granted(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, secrets: ServerSecrets
+) -> GrantedRestore:
     repository = next(each.backup.repository for each in restore.volumes if each.backup)
     are_held = all(map(holds.is_held, swarm.services_of(restore)))
     return GrantedRestore(
@@ -236,7 +239,22 @@ def _granted(restore: VolumeRestore, swarm: SwarmListing, secrets: ServerSecrets
         is_retried=restore.is_automatic,
         may_exchange=restore.state == "exchanging" and are_held,
         is_precopy=restore.is_move and restore.state != "exchanging",
+        is_move=restore.is_move,
+        images=_images_to_pull(restore, records, swarm),
     )
+
+
+def _images_to_pull(
+    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
+) -> dict[str, str]:
+    if restore.state != "downloading" or not restore.changes_node:
+        return {}
+    text = records.value(records.keys.registry_logins(restore.id))
+    logins = (json_records.parse(RegistryLogins, text) or RegistryLogins({})).by_service
+    services = sorted(swarm.services_of(restore), key=lambda each: (each.name in logins, each.name))
+    return {
+        each.template.image: logins.get(each.name, "") for each in services if each.template.image
+    }
 
 
 def _granted_save(restore: VolumeRestore, swarm: SwarmListing) -> GrantedSave:

@@ -11,7 +11,7 @@ from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, MAX_OPS, Op
 from nodeagent.shared.records.volume_records import VolumeRestore
 
-MAX_RECORDS = MAX_OPS - 1  # `DataLock.transact` adds one operation
+MAX_RECORDS = MAX_OPS - 2  # the lock takes one operation, and a move's logins another
 MAX_ATTEMPTS = 5  # each fails only if the servers have just advanced an earlier restore
 
 

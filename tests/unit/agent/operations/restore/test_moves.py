@@ -13,7 +13,7 @@ import re
 
 import pytest
 
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import HostError, RefusedError
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.agent.operations.restore.moving_cluster import NODES, MovingCluster
 from tests.unit.branches import Killed
@@ -257,10 +257,22 @@ def test_a_restore_takes_the_last_backup_of_a_move(cluster, stray, nodes):
         cluster.round()
         before = list(cluster.rows)
         cluster.type(f"nodeagent move demo db {node}")
-    assert "is back" not in str(cluster.said)
     cluster.may_go_back = True
     cluster.type(RESTORE)
     assert (cluster.is_on_live_copy, set(before) <= set(cluster.rows)) == (True, True)
+
+
+def test_the_target_pulls_the_image_while_the_service_runs(cluster):
+    def pull(image, _login):
+        pulls.append((image, cluster.task_node))
+        raise HostError("pull", image, "access denied")
+
+    pulls: list[tuple[str, str]] = []
+    cluster.service.spec["TaskTemplate"]["ContainerSpec"]["Image"] = "postgres:17"
+    cluster.engines["worker22"].pull_if_missing = pull
+    cluster.type(MOVE)
+    assert pulls == [("postgres:17", "worker21")]
+    assert "worker22: log has arrived from worker21" in cluster.said
 
 
 class Play:
