@@ -1,7 +1,7 @@
 """Runs `nodeagent move` on a server.
 
 A move is a restore of a backup that the source node takes along the way
-(`volume_backups/restore_coordinator.py`). This module checks the request, pins the services to
+(`shared/backups/restore_states.py`). This module checks the request, pins the services to
 their volumes, records the move and waits for it. The agents do the rest, even if this command is
 interrupted.
 """
@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 from typing import NoReturn
 
-from nodeagent.agent.features.volume_backups import repositories, restore_coordinator
+from nodeagent.agent.features.volume_backups import repositories
 from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
@@ -28,7 +28,7 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import (
     MIN_SAVE_FORMAT,
@@ -159,7 +159,8 @@ class Move:
             present = next((each for each in records.restores if each.id == move.id), None)
             if present is None or not present.is_running or present.state == "returning":
                 return
-            cancelled = restore_coordinator.failed(present, "it was cancelled")
+            cancelled = restore_states.failed(present, "it was cancelled")
+            cancelled = replace(cancelled, since=self.host.clock.now())
             for change in records.write_restore(cancelled, "cancel the move"):
                 change.apply(self.host)
 
@@ -323,7 +324,7 @@ class Move:
             if each.state != "ended" and set(each.names) & set(move.names):
                 if each.is_unfinished:
                     raise volume_plan.busy_error(each, self.directory)
-                written.append(replace(each, state="ended"))
+                written.append(restore_states.superseded(each))
         if not recording.fits_one_transaction(records, written):
             raise RefusedError(f"{len(move.names)} volumes are too many to record in one move")
         return written

@@ -6,6 +6,7 @@
 - backup_volumes.py: which volumes are backed up, and which a restore needs.
 - choice.py: which backups a restore uses.
 - restore_source.py: the checks of a cluster backup before it is restored.
+- restore_states.py: the states of a volume's restore or move, and their transitions.
 - holds.py: the constraint that holds a service until its volumes are restored.
 - status_message.py: the status line about backups.
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import field, replace
+from dataclasses import field
 from typing import Any, Literal
 
 from nodeagent.core import json_records, paths
@@ -38,16 +38,9 @@ BackupRole = Literal[
     "replaced",  # it contains the data that a restore replaced
     "precopy",  # a move took it while the services were running
 ]
-#: The states of a `VolumeRestore`, in their order.
+#: shared/backups/restore_states.py describes these, and has the table of their transitions.
 RestoreState = Literal[
-    "waiting",  # it has no backups or no node yet
-    "copying",  # the source of a move stores the volumes, while the services run
-    "downloading",
-    "saving",  # the services stop, and the source sets its volumes aside and backs them up
-    "exchanging",
-    "done",  # the data is in place, or back in place, and its services have yet to start
-    "returning",  # it has failed, and the source puts its volumes back
-    "ended",
+    "waiting", "copying", "downloading", "saving", "exchanging", "done", "returning", "ended"
 ]
 
 
@@ -354,11 +347,6 @@ class VolumeRestore:
         if self.state == "downloading":
             return self.is_awaited
         return self.state not in ("copying", "ended")
-
-    def superseded(self, reason: str) -> VolumeRestore:
-        """Return it as ended by a later command. The reason is its error, if it is unfinished."""
-        error = self.error or (reason if self.is_unfinished else "")
-        return replace(self, state="ended", error=error)
 
 
 @frozen_dataclass

@@ -57,7 +57,13 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Op, SwarmInf
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, restore_advice
+from nodeagent.shared.backups import (
+    backup_names,
+    backup_volumes,
+    contents,
+    restore_advice,
+    restore_states,
+)
 from nodeagent.shared.backups.choice import (
     Chooser,
     Selection,
@@ -496,7 +502,9 @@ def _await_volumes(
     if stale := tuple(filter(records.value, former)):
         yield DeleteKeys(stale, "forget what the former nodes have reported on their volumes")
     for restore in records.restores:
-        yield from records.write_restore(replace(restore, state="ended"), "end an earlier restore")
+        yield from records.write_restore(
+            restore_states.superseded(restore), "end an earlier restore"
+        )
     restores = backup_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
     for restore in restores:
         yield from records.write_restore(restore, "record which volumes are to be restored")
@@ -691,4 +699,4 @@ def _with_backups(restore: VolumeRestore, chooser: Chooser) -> VolumeRestore:
         return replace(restore, is_automatic=False, error=lack, fix=(restore.services[0], *options))
     if chosen.ambiguities:
         return replace(restore, is_automatic=False, error=safe_line(chosen.ambiguities[0].reason))
-    return replace(chosen.restore, state="downloading", error="")
+    return restore_states.after(chosen.restore, "chosen")

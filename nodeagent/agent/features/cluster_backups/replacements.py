@@ -26,6 +26,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.model import Entries, Member, Op, Token
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import restore_states
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
@@ -162,7 +163,8 @@ def _keep_volumes(records: ClusterRecords, survivor: FormerNode) -> Iterator[Cha
     for restore in records.unchosen:
         if restore.repository == survivor.repository:
             message = f"it has survived, and keeps {', '.join(restore.names)}"
-            kept = replace(restore, state="done", node=survivor.name, message=message)
+            kept = replace(restore, node=survivor.name, message=message)
+            kept = restore_states.after(kept, "in place")
             yield from records.write_restore(kept, f"record that {survivor.name} keeps its volumes")
 
 

@@ -4,6 +4,7 @@ The agent only exchanges records and starts a job. It runs:
 
 - volumes.py, the step that passes reports to the servers and grants to the nodes;
 - restore_coordinator.py, which advances each restore on the servers;
+- restore_events.py, which reads the progress of a restore from the nodes' reports;
 - pinning.py, which keeps a service with its restored volumes;
 - awaited.py, the step that keeps containers off volumes that await a restore;
 - locations.py, the step that records which node has each volume;

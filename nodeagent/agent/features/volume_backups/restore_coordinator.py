@@ -6,18 +6,13 @@ service that does not start is pinned instead. A restored Swarm starts with thes
 cover the moments in which a service lacks the constraint, the servers also publish which volumes
 are awaited, and the nodes prevent containers from mounting them (blocking.py).
 
-Before volumes are replaced, the node that has them (the source) sets them aside and backs them up
-(set_aside.py). The target node then swaps in the downloaded snapshots (replace_volumes.py). A move
-is a restore of the source's backup onto another node. If anything fails before the state `done`,
-the source puts its volumes back.
-
-Every server plans the same changes, and applies them by compare-and-set.
+shared/backups/restore_states.py has the table of states, and restore_events.py reads the nodes'
+progress. Every server plans the same changes, and applies them by compare-and-set.
 """
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
@@ -26,33 +21,32 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode
 from nodeagent.agent.features.volume_backups import pinning
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.core.quantities import DAY_S
-from nodeagent.core.redaction import safe_line
+from nodeagent.agent.features.volume_backups.restore_events import (
+    NOT_SET_ASIDE,
+    advanced,
+    restore_result,
+    save_result,
+)
+from nodeagent.core.quantities import DAY_S, MINUTE_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
-from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.volume_records import (
     AwaitedVolume,
     AwaitedVolumes,
-    RestoreResult,
-    SaveResult,
-    VolumeBackup,
-    VolumeReport,
     VolumeRestore,
     WantedVolume,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
 
-MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S
-RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
 START_PATIENCE_S = 60.0  # for the services to start, before a pin takes the place of their hold
-_NOT_SET_ASIDE = ("pending", "copied")
+SLOW_START_PATIENCE_S = 10 * MINUTE_S  # if no task has failed, and one is still starting
 
 
 def changes(records: ClusterRecords, swarm: SwarmListing, now: float) -> list[Change]:
@@ -122,161 +116,36 @@ def _advance_restores(records: ClusterRecords, swarm: SwarmListing, now: float) 
         if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
             key = records.keys.volume_restore(restore.id)
             yield DeleteKeys((key,), "forget a restore of volumes that has ended")
-        advanced = _advanced(restore, records, swarm, now)
-        if advanced.state != restore.state:
-            advanced = replace(advanced, since=now)
-        if advanced != restore:
-            reason = f"record that a restore of volumes on {restore.node} is {advanced.state}"
-            yield from records.write_restore(advanced, reason)
+        following = advanced(restore, records, swarm, now)
+        if restore.state == "done" and _may_end(restore, records, swarm, now):
+            following = restore_states.after(restore, "settled")
+        if following.state != restore.state or (restore.state == "done" and not restore.since):
+            following = replace(following, since=now)
+        if following != restore:
+            reason = f"record that a restore of volumes on {restore.node} is {following.state}"
+            yield from records.write_restore(following, reason)
 
 
-def _advanced(
-    restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, now: float
-) -> VolumeRestore:
-    """Return a restore in the state that follows from the nodes' reports and the tasks."""
-    if restore.state == "done":
-        return (
-            replace(restore, state="ended") if _may_end(restore, records, swarm, now) else restore
-        )
-    if restore.state == "returning":
-        return _after_return(restore, records)
-    if not restore.is_running:
-        return restore
-    result, save = _result(restore, records), save_result(restore, records)
-    message = result.message[:MAX_MESSAGE_CHARACTERS]
-    if result.state == "done":
-        message = "\n".join(filter(None, (message, save.message[:MAX_MESSAGE_CHARACTERS])))
-        return replace(restore, state="done", message=message or "done", error="", fix=())
-    if result.state == "failed":
-        return failed(restore, safe_line(message), is_damaged=result.is_damaged)
-    if save.state == "failed":
-        error = f"on {restore.source}, nodeagent {safe_line(save.message)}"
-        return replace(failed(restore, error), is_save_error=True)
-    if node := _missing_node(restore, records, swarm):
-        return failed(restore, f"{node} has gone down")
-    if now - restore.since > RESPONSE_TIMEOUT_S and (node := _idle_node(restore, records)):
-        return failed(restore, f"the agent of {node} does not respond, or is paused")
-    return restore if restore.state == "exchanging" else _next_state(restore, records)
-
-
-def _next_state(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
-    """Advance a restore. All restores of a batch stop their services and exchange together."""
-    batch = [each for each in records.restores if restore.batch and each.batch == restore.batch]
-    if errors := [each for each in batch if each.error and each.state != "downloading"]:
-        return failed(restore, f"the restore on {errors[0].node} has failed")
-    batch = batch or [restore]
-    if restore.state == "copying":
-        if save_result(restore, records).state != "copied":
-            return restore
-        return _with_saved(replace(restore, state="downloading"), records)
-    results = [_result(each, records).state for each in batch]
-    if not all(state in ("downloaded", "exchanging", "done") for state in results):
-        return restore
-    if all(save_result(each, records).state == "saved" for each in batch if each.source):
-        return _with_saved(replace(restore, state="exchanging", error=""), records)
-    return replace(restore, state="saving", error="")
-
-
-def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
-    """Add the snapshots that the source has taken.
-
-    Root on the source writes that report, so it is not allowed to refer to another repository.
-    """
-    repository = records.repository_of(restore.source) if restore.source else ""
-    saved: dict[str, VolumeBackup] = {}
-    for name, backup in save_result(restore, records).backups.items():
-        is_valid = (
-            re.fullmatch("[0-9a-f]{8,64}", backup.snapshot_id) and 0 < backup.taken_at < 2**33
-        )
-        if name in restore.names and is_valid:
-            saved[name] = replace(backup, volume=name, repository=repository)
-    if not restore.is_move:
-        return replace(restore, saved=tuple(saved.values()))
-    if missing := [name for name in restore.names if name not in saved]:
-        return failed(restore, f"{restore.source} has not stored {missing[0]}")
-    volumes = [replace(each, backup=saved[each.name]) for each in restore.volumes]
-    return replace(restore, volumes=tuple(volumes))
-
-
-def _idle_node(restore: VolumeRestore, records: ClusterRecords) -> str:
-    """Return the node that has not started its part, although the services are stopped for it."""
-    if restore.state == "saving" and restore.source:
-        return restore.source if save_result(restore, records).state in _NOT_SET_ASIDE else ""
-    if restore.state != "exchanging" or not restore.changes_node:
-        return ""
-    result = _result(restore, records)
-    downloads = result.downloads.values()
-    final_ids = {each.backup.snapshot_id for each in restore.volumes if each.backup}
-    has_begun = restore.is_move and any(each.snapshot_id in final_ids for each in downloads)
-    return restore.node if result.state == "downloaded" and not has_begun else ""
-
-
-def _missing_node(restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing) -> str:
-    """Return a node that is down, if the other node's services would have to wait for it."""
-    if not restore.changes_node or (restore.state == "downloading" and not restore.is_move):
-        return ""
-    states = {node.state for node in swarm.nodes if node.name == restore.node}
-    if records.report_of(restore.node, restore.consul_id) is None or states <= {"down"}:
-        return restore.node
-    is_source_down = records.report_of(restore.source, restore.source_id) is None
-    return restore.source if is_source_down and restore.state != "exchanging" else ""
-
-
-def _result(restore: VolumeRestore, records: ClusterRecords) -> RestoreResult:
-    report = records.report_of(restore.node, restore.consul_id) or VolumeReport()
-    return report.restores.get(restore.id, RestoreResult())
-
-
-def save_result(restore: VolumeRestore, records: ClusterRecords) -> SaveResult:
-    report = records.report_of(restore.source, restore.source_id) or VolumeReport()
-    return report.saves.get(restore.id, SaveResult())
-
-
-def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> VolumeRestore:
-    """Return the restore marked as failed. Its services keep running if they have their data."""
-    restore = replace(restore, error=error, is_damaged=is_damaged)
-    if restore.is_automatic and not is_damaged:  # its node tries again
-        return restore
-    if restore.source and restore.state in ("saving", "exchanging"):
-        return replace(restore, state="returning")
-    if restore.holds_services and (restore.is_awaited or restore.state != "saving"):
-        return replace(restore, state="waiting", is_awaited=True, is_automatic=False)
-    return replace(restore, state="ended", replaces=())
-
-
-def _after_return(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
-    """Once the source has its volumes back, it is the node on which the services have to start."""
-    if restore.source and save_result(restore, records).state != "returned":
-        return restore
-    if restore.is_awaited:
-        return replace(restore, state="waiting")
-    back = replace(restore, node=restore.source, consul_id=restore.source_id)
-    return replace(back, state="done", replaces=())
-
-
-def why_not_returned(restore: VolumeRestore, records: ClusterRecords) -> str:
-    """Return the error of a source that keeps failing to put its volumes back; otherwise ""."""
-    save = save_result(restore, records)
-    is_failing = restore.state == "returning" and save.state == "failed"
-    is_late = save.at - restore.since > RESPONSE_TIMEOUT_S
-    return safe_line(save.message) if is_failing and is_late else ""
-
-
-def _is_overdue(restore: VolumeRestore, now: float) -> bool:
-    return restore.state == "done" and abs(now - restore.since) > START_PATIENCE_S
+def _is_overdue(restore: VolumeRestore, tasks: Sequence[SwarmTask], now: float) -> bool:
+    """Whether a service with these tasks should have started on its restored volumes by now."""
+    is_starting = any(t.is_wanted and t.state in ("preparing", "starting") for t in tasks)
+    has_failed = any(task.has_ended and task.created_at > restore.since for task in tasks)
+    patience_s = SLOW_START_PATIENCE_S if is_starting and not has_failed else START_PATIENCE_S
+    return restore.state == "done" and restore.since > 0 and abs(now - restore.since) > patience_s
 
 
 def _may_end(
     restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> bool:
     """Whether no service needs its hold any more, to keep it on the nodes with its data."""
-    is_overdue = _is_overdue(restore, now)
-    if restore.is_awaited and not is_overdue and set(restore.services) - swarm.by_name.keys():
+    lacks_services = not swarm.by_name.keys() >= set(restore.services)
+    if restore.is_awaited and lacks_services and not _is_overdue(restore, (), now):
         return False  # its command is about to create them
     for service in swarm.services_of(restore):
         own = _holding(service, records.restores)
         if any(each.state != "done" for each in own) or _due_pin(service, records, swarm, now):
             return False
+        is_overdue = _is_overdue(restore, swarm.all_tasks_of(service), now)
         is_safe = is_overdue and _is_confined(service, own, records, swarm)
         if not (is_safe or _has_started(service, own, records, swarm)):
             return False
@@ -321,7 +190,7 @@ def _has_started(
     exchanged_at = {}
     for restore in own:
         node = swarm.ready_node(restore.node)
-        exchanged_at[node.id if node else ""] = _result(restore, records).exchanged_at
+        exchanged_at[node.id if node else ""] = restore_result(restore, records).exchanged_at
     ready = {node.id for node in swarm.nodes if node.state == "ready"}
     allowed = allowed_nodes(service, own, swarm, records) & ready
     running_on = [
@@ -380,7 +249,7 @@ def allowed_nodes(
 
 def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
     if restore.state == "returning":
-        return save_result(restore, records).state not in (*_NOT_SET_ASIDE, "returned")
+        return save_result(restore, records).state not in (*NOT_SET_ASIDE, "returned")
     return restore.state in ("saving", "exchanging")
 
 
@@ -441,10 +310,10 @@ def _due_pin(
     That is so if its volumes have changed nodes, or if it does not start.
     """
     for restore in _holding(service, records.restores):
-        spec = service.spec
+        spec, is_overdue = service.spec, _is_overdue(restore, swarm.all_tasks_of(service), now)
         if restore.has_succeeded and restore.relocates:
             spec = pinning.pinned(service, restore)
-        elif _is_overdue(restore, now) and _is_recorded_on_target(restore, records, swarm):
+        elif is_overdue and _is_recorded_on_target(restore, records, swarm):
             spec = pinning.with_pin(service, pinning.pin_of(service, restore))
         if spec != service.spec:
             return spec

@@ -42,7 +42,14 @@ from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, restore_advice
+from nodeagent.shared.backups import (
+    backup_names,
+    backup_volumes,
+    contents,
+    holds,
+    restore_advice,
+    restore_states,
+)
 from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, option_lines
 from nodeagent.shared.backups.storage import Storage, StoredBackups, repositories_named
 from nodeagent.shared.disruption import data_objection
@@ -329,7 +336,7 @@ class RestoreOperation:
             replaces=tuple(sorted({repository.name for repository, _ in records.lost_volumes()})),
             forgets=tuple(sorted(unreachable)),
         )
-        ended = [each.superseded("it was given up") for each in own]
+        ended = [restore_states.superseded(each, "it was given up") for each in own]
         return RestorePlan(planner, lines, f"Start {starting} without the data?", [given_up], ended)
 
     # -- Carrying a plan out

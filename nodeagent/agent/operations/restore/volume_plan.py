@@ -12,16 +12,13 @@ from dataclasses import field, replace
 from functools import cached_property
 
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.restore_coordinator import (
-    allowed_nodes,
-    save_result,
-    why_not_returned,
-)
+from nodeagent.agent.features.volume_backups.restore_coordinator import allowed_nodes
+from nodeagent.agent.features.volume_backups.restore_events import save_result, why_not_returned
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.services import Mount, SwarmService
-from nodeagent.shared.backups import backup_volumes, choice, holds, restore_advice
+from nodeagent.shared.backups import backup_volumes, choice, holds, restore_advice, restore_states
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.volume_records import (
@@ -463,7 +460,9 @@ class VolumePlanner:
             refuse_if_set_aside(earlier, self.records, self.request.directory)
             if earlier.is_unfinished:
                 earlier = replace(earlier, error="", replaces=())
-            ended[earlier.id] = earlier.superseded("another restore has taken its place")
+            ended[earlier.id] = restore_states.superseded(
+                earlier, "another restore has taken its place"
+            )
         return list(ended.values())
 
 

@@ -38,7 +38,7 @@ BECOMES = "record that a restore of volumes on a is {}"
 
 
 def restore(state: RestoreState, node: str = "a", **values: Any) -> VolumeRestore:
-    volumes = (WantedVolume("tables", MOUNT),)
+    volumes, values = (WantedVolume("tables", MOUNT),), {"since": 5.0, **values}
     return VolumeRestore(node, 5.0, volumes, ("db",), "old", node, "id", state, "batch", **values)
 
 
