@@ -19,8 +19,8 @@ from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
-from nodeagent.agent.steps import swarm_mode
-from nodeagent.core import json_records
+from nodeagent.agent.steps import consul_config, swarm_mode
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
@@ -250,6 +250,12 @@ class Move:
             )
 
     def _check_storage(self) -> None:
+        if self.host.files.free_bytes(paths.STATE) < consul_config.MIN_FREE_BYTES:
+            raise RefusedError(
+                f"the disk of {self.host.network.hostname()} is too full for Consul to record a "
+                f"move. First free {format_size(consul_config.MIN_FREE_BYTES)} there, for example "
+                "with: journalctl --vacuum-size=100M"
+            )
         storage = repositories.open_storage(self.spec, self.host)
         restic = storage.repository(CLUSTER_REPOSITORY)
         repositories.prepare(self.host, restic)

@@ -16,11 +16,14 @@ from typing import Literal, NamedTuple
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.steps import swarm_mode
+from nodeagent.agent.steps.consul_config import MIN_FREE_BYTES as CONSUL_MIN_FREE_BYTES
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S, GIB
+from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
     FORMAT,
     Grant,
@@ -85,6 +88,9 @@ class VolumesTimer:
     def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
         if cycle.paused or not spec.backups.volumes.repository:
             return
+        if any(each.name == "volumes" and each.state == "held" for each in cycle.results):
+            with contextlib.suppress(HostError):
+                _fetch_grant_if_full(spec, self._host)
         grant = read_grant(self._host.files)
         if grant is None:
             return
@@ -92,6 +98,19 @@ class VolumesTimer:
         has_work = due_task(spec, grant, report, now)
         if has_work and self._job.start(is_urgent=(grant, report) != self._started_for):
             self._started_for = (grant, report)
+
+
+def _fetch_grant_if_full(spec: NodeSpec, host: Host) -> None:
+    """Follow a move off a full disk, which blocks the step `consul` and so the step `volumes`."""
+    stored = read_grant(host.files)
+    if stored is None or host.files.free_bytes(paths.STATE) >= CONSUL_MIN_FREE_BYTES:
+        return
+    key = KvKeys(spec.key_prefix).volume_grant(host.network.hostname())
+    text = host.consul.get(key).get(key, ABSENT).value
+    grant = json_records.parse(Grant, text)
+    if grant and grant.repository == stored.repository and grant.saves != stored.saves:
+        host.files.remove(paths.VOLUMES_RESERVE)
+        host.files.write(paths.VOLUMES_GRANT, text, 0o600)
 
 
 def settings_digest(spec: NodeSpec, grant: Grant) -> str:

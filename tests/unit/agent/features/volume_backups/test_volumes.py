@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from nodeagent.agent.features.volume_backups import schedule
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret
+from nodeagent.machine.model import Op
 from nodeagent.shared.backups.backup_names import password
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import GrantedSave
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Backups, Volumes
 from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle
@@ -45,3 +48,17 @@ def test_a_machine_with_the_name_of_another_never_uses_its_repository() -> None:
 
     with_repository(world, None)
     assert schedule.read_grant(worker.files) is None
+
+
+def test_a_node_that_a_full_disk_blocks_still_learns_of_a_move() -> None:
+    worker = with_repository(ready_cluster(), "/mnt/away").machines["worker21"]
+    stored = schedule.read_grant(worker.files)
+    assert stored is not None
+    grant = replace(stored, saves=(GrantedSave("1", ("tables",), "wait"),))
+    key = KvKeys(worker.spec.key_prefix).volume_grant("worker21")
+    worker.host.consul.transact(Op("set", key, json_records.dump(grant)))
+    worker.files.write(paths.VOLUMES_RESERVE, "-", 0o600)
+    worker.files.free_space_bytes = 0
+    schedule.VolumesTimer(worker.host).after_round(worker.spec, cycle(worker))
+    assert schedule.read_grant(worker.files) == grant
+    assert not worker.files.exists(paths.VOLUMES_RESERVE)
