@@ -14,6 +14,7 @@ import re
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.agent.operations.restore.moving_cluster import NODES, MovingCluster
 from tests.unit.branches import Killed
@@ -227,6 +228,21 @@ def test_a_volume_is_moved_with_its_service_which_gets_a_limit(cluster):
     cluster.type("nodeagent move demo volume/log worker22")
     assert_settled_on(cluster, "worker22")
     assert cluster.service.template.max_replicas_per_node == 1
+
+
+def test_a_pinned_reader_with_replicas_moves_along_and_gets_no_limit(cluster):
+    def interrupt():
+        if cluster.task_node == "worker22":
+            raise KeyboardInterrupt
+
+    reader = service("web", "log", mode={"Replicated": {"Replicas": 3}}, ReadOnly=True)
+    spec = with_constraints(reader, ["node.labels.nodeagent.data.log==true"])
+    cluster.others["web"] = SwarmService({"ID": "web", "Spec": spec})
+    cluster.before_round = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        cluster.type(MOVE)
+    assert "copied: db, web." in str(cluster.said)
+    assert cluster.others["web"].template.max_replicas_per_node == 0
 
 
 def test_the_volumes_of_a_removed_service_are_moved_together(cluster):
