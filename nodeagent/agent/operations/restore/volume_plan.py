@@ -286,7 +286,7 @@ class VolumePlanner:
         """Return the restores with their snapshots and target nodes, ready to be recorded."""
         request = self.request
         choice.check_sources(stored, request.selection)
-        stored = replace(stored, cluster=(), volumes=list(filter(self._is_offered, stored.volumes)))
+        stored = replace(stored, cluster=(), volumes=list(self._offered(stored.volumes)))
         own = self.records.repository_names | {each.repository for each in wanted}
         recorded = [name for each in wanted for name in each.names if self.recorded_node(name)]
         identities = {name: at.identity for name, at in self.locations.history.volumes.items()}
@@ -310,14 +310,25 @@ class VolumePlanner:
             for each, restore in zip(choices, placed, strict=True)
         ]
 
-    def _is_offered(self, backup: VolumeBackup) -> bool:
-        """Leave out the snapshots of a deleted volume's successor, unless --at is exactly one's."""
-        deleted = self.locations.deleted_volumes.get(backup.volume)
-        if deleted is None or backup.node != deleted.node or not backup.created:
-            return True
+    def _offered(self, backups: Sequence[VolumeBackup]) -> Iterator[VolumeBackup]:
+        """For a deleted volume, leave out the other volumes that had its name on its node.
+
+        An earlier one can be selected with --at, and its successor only with an exact time.
+        """
         selection = self.request.selection
-        is_selected = selection.is_exact and backup.taken_at == selection.end
-        return is_selected or not choice.is_created_after(backup, deleted.identity)
+        stored = set(map(choice.directory_of, backups))
+        for backup in backups:
+            deleted = self.locations.deleted_volumes.get(backup.volume)
+            if deleted is None or backup.node != deleted.node or not backup.created:
+                is_offered = True
+            elif choice.is_created_after(backup, deleted.identity):
+                is_offered = selection.is_exact and backup.taken_at == selection.end
+            else:
+                has_backup = (backup.volume, backup.node, deleted.identity) in stored
+                is_meant = has_backup and not selection.at
+                is_offered = backup.created == deleted.identity or not is_meant
+            if is_offered:
+                yield backup
 
     def recorded_node(self, volume: str) -> str:
         location = self.locations.location_of(volume)
