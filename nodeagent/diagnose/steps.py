@@ -236,7 +236,7 @@ def layers_to_repair(facts: Facts) -> tuple[str, ...]:
     if not _is_agent_working(facts):
         return ()
     was_done = {step["name"] for step in _steps_from_status(facts) if step["state"] == "done"}
-    is_due = {step["name"] for step in all_steps(facts) if step["state"] == "due"}
+    is_due = {step["name"] for step in _due_steps(facts)}
     return _layers_from_first_of(was_done & is_due)
 
 
@@ -250,11 +250,17 @@ def next_agent_change(facts: Facts) -> str:
     """Return the agent's next change, worded to follow "waits for"; "" if it will make none."""
     if not _is_agent_working(facts):
         return ""
-    for step in all_steps(facts):
+    for step in _due_steps(facts):
         # Image garbage collection (`room`) records each new image, which is nothing to wait for.
-        if step["state"] == "due" and step["name"] not in ("install", "room"):
+        if step["name"] not in ("install", "room"):
             return f"the agent to {step['sentence']}"
     return ""
+
+
+def _due_steps(facts: Facts) -> list[StepFacts]:
+    """Return the steps with a change due, except a report: that follows any new container."""
+    due = [step for step in all_steps(facts) if step["state"] == "due"]
+    return [step for step in due if step.get("code") != "report-due"]
 
 
 def _is_agent_working(facts: Facts) -> bool:

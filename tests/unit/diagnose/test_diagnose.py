@@ -108,6 +108,14 @@ def test_a_paused_node_is_reported_as_paused_and_not_blamed() -> None:
     assert paused.status == "info"
 
 
+def test_a_report_on_the_volumes_that_is_due_is_nothing_to_wait_for() -> None:
+    facts = healthy("server")
+    facts.sources["steps"] = [step("locations", "due", "report") | {"code": "report-due"}]
+    assert diagnose.diagnose(facts).outcome == "ok"
+    facts.sources["steps"] = [step("locations", "due", "label a node")]
+    assert diagnose.diagnose(facts).outcome == "converging"
+
+
 def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
     facts = healthy("server")
     for node in facts["swarm.nodes"]:

@@ -101,9 +101,9 @@ def diff(spec: NodeSpec, state: LocationsState) -> Plan:
         text = json_records.dump(state.report)
         if text != state.published.value:
             key, reason = keys.local_volumes(state.node), "report which volumes this node has"
-            return change(UpdateRecord(key, text, state.published.index, reason))
+            return change(UpdateRecord(key, text, state.published.index, reason), code="report-due")
     if job is not None and job.active == "inactive":
-        return change(identity.JOB)
+        return change(identity.JOB, code="report-due")
     plan = done(SUMMARY) if state.cluster is None else _plan_records(spec, *state.cluster)
     if job is not None and job.is_active and not plan.changes:
         return replace(plan, is_pending=True, poll_s=IDENTIFY_POLL_S)
