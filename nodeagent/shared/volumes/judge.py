@@ -24,7 +24,7 @@ from nodeagent.shared.volumes.writers import Conflict, ContainerWriter, ServiceW
 
 #: What is known about a volume's live copy, and what `VolumeFacts.homes` then are.
 VolumeStatus = Literal[
-    "restoring",  # a restore or a move has yet to put it in place; the nodes that have its label
+    "restoring",  # a restore or a move is not yet in the labels; the node that has its data
     "lost",  # its node was removed or replaced; none
     "deleted",  # it was deleted while a service needed it; the node that had it
     "down",  # its node is down; that node
@@ -73,8 +73,12 @@ def find_live_copy(locations: Locations, volume: str) -> tuple[VolumeStatus, lis
     """Return a volume's `status` and `homes`, for code that does not need its writers."""
     labelled, location = locations.nodes_of(volume), locations.location_of(volume)
     unfinished = [restore for restore in locations.restores if restore.is_unfinished]
-    if any(volume in each.names for each in (*unfinished, *locations.unapplied_restores)):
-        return "restoring", labelled
+    if own := [
+        each for each in (*unfinished, *locations.unapplied_restores) if volume in each.names
+    ]:
+        targets = {each.node for each in own if each.has_succeeded}
+        arrived = [node for node in locations.swarm.nodes if node.name in targets]
+        return "restoring", arrived or labelled
     if location and locations.is_lost(location):
         return "lost", []
     if locations.is_deleted(volume):
