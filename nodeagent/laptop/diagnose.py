@@ -51,7 +51,7 @@ from nodeagent.shared.findings import (
     join_first,
     matches_any,
 )
-from nodeagent.shared.fixes import RISK_SENTENCES, Fix, Risk, loses_data, safe
+from nodeagent.shared.fixes import LAPTOP, RISK_SENTENCES, Fix, Risk, loses_data, place_in, safe
 from nodeagent.shared.reports.diagnose_report import (
     ALWAYS_SHOWN_NOTES,
     MAX_SHOWN,
@@ -714,6 +714,8 @@ def _finding_lines(
         evidence = tuple(f"on {each.names[0]}: {line}" for line in finding.evidence)
         finding = replace(finding, evidence=evidence)
     result = Result(each.check, each.status, finding)
+    if {place_in(str(fix)) for fix in finding.fix} == {LAPTOP}:
+        return lines_of(result, terminal)
     return lines_of(result, terminal, fix_location=fix_location(each.machines))
 
 

@@ -214,8 +214,7 @@ class Deployment:
         lines = [f"stack {self._stack.name} was not changed:"]
         for refusal in refusals:
             lines.append(one_line(f"{self._as_problem(refusal)}."))
-            for line in refusal.advice:
-                lines.append(f"  {one_line(line)}" if line.startswith(" ") else one_line(line))
+            lines += map(one_line, refusal.advice)
         return RefusedError("\n".join(lines))
 
     def _say_conflicts(self, locations: Locations, ending: Sequence[str] = ()) -> None:

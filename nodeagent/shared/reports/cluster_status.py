@@ -471,7 +471,7 @@ def format_table(
     paragraphs = (
         _node_rows(nodes, columns),
         summary,
-        _data_fault_lines(cluster.get("data_faults") or (), diagnose_command, columns),
+        _data_fault_lines(cluster, diagnose_command, columns),
         _labelled_lines(facts, columns),
     )
     return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"
@@ -558,8 +558,11 @@ def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:
     return lines
 
 
-def _data_fault_lines(faults: Sequence[JsonObject], command: str, columns: int) -> list[str]:
-    if not faults:
+def _data_fault_lines(cluster: JsonObject, command: str, columns: int) -> list[str]:
+    """List the faults of the data, unless there is only the one that a server's notice has."""
+    faults = cluster.get("data_faults") or ()
+    notices = " ".join(node["sentence"] for node in cluster["nodes"])
+    if all(fault["sentence"] in notices for fault in faults):
         return []
     lines = wrap_paragraph(f"Data is at risk; for the fix, run: {command}", columns)
     for fault in faults:
