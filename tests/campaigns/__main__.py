@@ -41,8 +41,9 @@ LONGEST = {
 }
 #: The unit tests that are marked `full` belong to these campaigns.
 UNIT_TESTS = {
-    "crashes": ("tests/unit", "--ignore=tests/unit/project"),
+    "crashes": ("tests/unit", "--ignore=tests/unit/project", "--ignore=tests/unit/histories"),
     "manual_and_build": ("tests/unit/project",),
+    "volume_writers": ("tests/unit/histories",),
 }
 
 

@@ -1,0 +1,1 @@
+"""Seeded histories of two stacks with databases, in which two operators run our commands."""

@@ -1,0 +1,323 @@
+"""People who type our commands into the simulated cluster, at the same time.
+
+Each command runs in a thread, but only one thread runs at a time. It hands over at each change, at
+each wait and at its confirmation, and a seeded generator chooses who continues.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+import shlex
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+from nodeagent.agent.features.volume_backups import locations
+from nodeagent.agent.operations.move import Move
+from nodeagent.agent.operations.restore.restore import RestoreOperation
+from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+from nodeagent.commands.restore import parse_subject
+from nodeagent.core import json_records
+from nodeagent.core.errors import NodeagentError
+from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+from nodeagent.laptop.deploy.stack import Stack
+from nodeagent.laptop.deploy.stack_files import Text
+from nodeagent.laptop.deploy.versions import StoredFiles
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.model import ABSENT, Entry
+from nodeagent.machine.swarm.services import with_constraints
+from nodeagent.shared.backups.choice import Selection
+from nodeagent.shared.swarm_listing import SwarmListing
+from tests.unit.agent.operations.restore.moving_cluster import KEYS, NODES
+from tests.unit.branches import Killed
+from tests.unit.histories.cluster import Cluster
+
+Files = dict[str, dict[str, Any]]  # what `docker stack config` prints, by the stack's name
+MAX_ROUNDS = 600  # of one group of commands
+
+
+class Directory(ClusterDirectory):
+    def cluster_name(self) -> str:
+        return "demo"
+
+
+def stack_of(name: str, merged: dict[str, Any]) -> Stack:
+    merged = copy.deepcopy(merged)
+    files: Any = SimpleNamespace(
+        entry=lambda section, key: merged[section][key],
+        key_of=lambda _section, key: Text(key),
+        dropped=(),
+        contents={},
+    )
+    return Stack(name, files, merged)
+
+
+def send_stack(cluster: Cluster, stack: Stack, changed: Callable[[], None] = lambda: None) -> None:
+    """As `docker stack deploy`: one service after another, with only what the files say."""
+    for service in Stack(stack.name, stack.files, stack.merged).services.values():
+        placement = service.template.data["Placement"]
+        placement["MaxReplicas"] = int(placement["MaxReplicas"] or 0)
+        cluster.swarm.put(service.spec)
+        changed()
+
+
+def run_docker(cluster: Cluster, command: str) -> None:
+    """The commands of Docker's client that the program runs or prints."""
+    swarm, words = cluster.swarm, shlex.split(command)[1:]
+    if words[:2] == ["node", "update"]:
+        engine = cluster.server.engine
+        [node] = [each for each in engine.swarm_nodes() if words[-1] in (each.name, each.id)]
+        labels = dict(node.labels)
+        for option, label in zip(words[2:-1:2], words[3::2], strict=True):
+            key, _, value = label.partition("=")
+            labels.pop(key, None)
+            labels.update({key: value} if option == "--label-add" else {})
+        engine.swarm_set_node(node, node.availability, labels)
+    elif words[:2] == ["service", "scale"]:
+        name, _, replicas = words[-1].partition("=")
+        swarm.scale(name, int(replicas))
+    elif words[:2] == ["service", "rm"]:
+        for name in words[2:]:
+            swarm.remove(name)
+    elif words[:2] == ["service", "update"]:
+        _update_service(cluster, words[-1], words[2:-1])
+    elif words[0] == "stop":
+        swarm.end(next(each for each in swarm.containers if each.name == words[-1]))
+    else:
+        assert words[:2] == ["update", "--restart=no"], command
+
+
+def _update_service(cluster: Cluster, name: str, options: list[str]) -> None:
+    service = cluster.swarm.service(name)
+    constraints = list(service.template.constraints)
+    for option, value in pairwise(options):
+        if option in ("--constraint-add", "--constraint-rm"):
+            (constraints.append if option == "--constraint-add" else constraints.remove)(value)
+    spec = with_constraints(service, constraints)
+    if "--replicas-max-per-node=1" in options:
+        spec["TaskTemplate"]["Placement"]["MaxReplicas"] = 1
+    if "--replicas=1" in options:
+        spec["Mode"] = {"Replicated": {"Replicas": 1}}
+    if "--force" in options:
+        spec["TaskTemplate"]["ForceUpdate"] = next(cluster.numbers)
+    cluster.swarm.put(spec)
+
+
+@dataclass(eq=False)
+class Operator:
+    """One command line. After a kill, it is typed again."""
+
+    cluster: Cluster
+    files: Files
+    command: str
+    is_killed_now: Callable[[], bool] = lambda: False
+    said: list[str] = field(default_factory=list)
+    error: BaseException | None = None
+    is_waiting: bool = False  # for time to pass
+    is_asking: bool = False
+    has_ended: bool = False
+    _is_dead: bool = False
+    _sessions: list[str] = field(default_factory=list)
+    _turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
+    _handed_over: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
+
+    @property
+    def printed_commands(self) -> list[str]:
+        text = str(self.error) if self.error else "\n".join(self.said)
+        return re.findall(r"^ +((?:nodeagent|docker) .*)$", text, re.MULTILINE)
+
+    # -- Taking turns
+
+    def start(self) -> None:
+        threading.Thread(target=self._type_until_it_ends, daemon=True).start()
+
+    def take_turn(self) -> None:
+        self.is_waiting = self.is_asking = False
+        self._turn.release()
+        self._handed_over.acquire()
+
+    def _hand_over(self) -> None:
+        self._handed_over.release()
+        self._turn.acquire()
+
+    def _type_until_it_ends(self) -> None:
+        self._turn.acquire()
+        while not self.has_ended:
+            try:
+                self._is_dead, self.said = False, []
+                self._run(*shlex.split(self.command)[1:])
+                self.has_ended = True
+            except Killed:
+                print(f"  killed: {self.command}")
+                self._wait(0)  # its locks last for a while
+                for session in self._sessions:
+                    self.cluster.world.end_session(session)
+                self.has_ended = "To undo" in str(self.said)  # again, it would be a second restore
+            except BaseException as error:  # noqa: BLE001  `play` raises it in the test's thread
+                self.error, self.has_ended = error, True
+        self._handed_over.release()
+
+    def _wait(self, _timeout_s: float) -> None:
+        self.is_waiting = True
+        self._hand_over()
+
+    def _confirm(self, _question: str) -> None:
+        self.is_asking = True
+        self._hand_over()
+
+    def _changed(self) -> None:
+        if self.is_killed_now():
+            self._is_dead = True
+            raise Killed("here")
+        self._hand_over()
+
+    def _changing(self, change: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments):
+            if self._is_dead:  # no `finally` runs after SIGKILL
+                raise Killed("before")
+            result = change(*arguments)
+            self._changed()
+            return result
+
+        return call
+
+    def _say(self, line: str) -> None:
+        self.said.append(str(line))
+
+    # -- The commands
+
+    def _run(self, verb: str, directory: str, name: str, *words: str) -> None:
+        cluster, host = self.cluster, self._host()
+        options = dict(pairwise(words))
+        if verb == "deploy":
+            stack = stack_of(name.removesuffix(".yaml"), self.files[name.removesuffix(".yaml")])
+            typed = ["nodeagent", verb, directory, name]
+            request = DeployRequest(stack, typed, False, "--prune" in words, 600, lambda _: None)
+            target: Any = _Target(self, host)
+            deployment = Deployment(
+                request, target, Directory(Path(directory), Mock()), host.clock, self._say
+            )
+            deployment.run(SwarmListing.read(host))
+        elif verb == "move":
+            Move(
+                cluster.server.spec, host, name, words[0], directory, self._say, self._confirm
+            ).run()
+        else:
+            assert verb == "restore", f"the advice is no way out: {self.command}"
+            sources = [options["--from"]] if "--from" in options else []
+            wanted = RestoreRequest(
+                *parse_subject(name),
+                directory,
+                Selection.parse(options.get("--at", ""), sources),
+                options.get("--node", ""),
+                keep=tuple(b for a, b in pairwise(words) if a == "--keep"),
+                is_empty="--empty" in words,
+            )
+            spec = cluster.server.spec
+            RestoreOperation(spec, host, Mock(), wanted, self._say, self._confirm).run()
+
+    def _host(self):
+        host = self.cluster.hosts[NODES[0]]
+
+        def create_session(*arguments):
+            self._sessions.append(host.consul.create_session(*arguments))
+            return self._sessions[-1]
+
+        consul = _With(
+            host.consul,
+            transact=self._changing(host.consul.transact),
+            create_session=self._changing(create_session),
+            destroy_session=self._changing(host.consul.destroy_session),
+        )
+        engine = _With(
+            host.engine, swarm_update_service=self._changing(host.engine.swarm_update_service)
+        )
+        return replace(host, clock=_With(host.clock, wait=self._wait), consul=consul, engine=engine)
+
+
+def _With(wrapped, **methods) -> Any:
+    """Return an object with these methods, and all other attributes of `wrapped`."""
+    attributes = {name: staticmethod(method) for name, method in methods.items()}
+    return type("With", (), {"__getattr__": lambda _, name: getattr(wrapped, name), **attributes})()
+
+
+class _Target:
+    """Stands in for `DeployTarget`, without SSH."""
+
+    server = SimpleNamespace(name=NODES[0])
+
+    def __init__(self, operator: Operator, host) -> None:
+        self.cluster, self.host = operator.cluster, host
+        self.changed = operator._changed
+
+    def consul(self, *, is_patient):
+        del is_patient
+        return self.host.consul
+
+    def read_swarm(self):
+        return SwarmListing.read(self.host), self.host.clock.now()
+
+    def read_records(self, known):
+        return replace(known, entries=self.host.consul.get(KEYS.prefix))
+
+    def ask_nodes(self, known, nodes):
+        entries = dict(known.entries)
+        for node in nodes:
+            state = locations.LocationsState(node.name, ABSENT)
+            report = locations._with_own_volumes(state, self.cluster.hosts[node.name]).report
+            entries[KEYS.local_volumes(node.name)] = Entry(json_records.dump(report), 0)
+        return replace(known, entries=entries)
+
+    def unlisted(self, _nodes):
+        return []
+
+    def read_stored_files(self):
+        return StoredFiles("key", {}, {})
+
+    def read_log(self, _task_id):
+        return []
+
+    def run(self, script):
+        for command in script.split(" && "):
+            run_docker(self.cluster, command)
+            self.changed()
+
+    def run_docker(self, *words):
+        self.run(shlex.join(["docker", *words]))
+
+    def deploy_stack(self, stack):
+        send_stack(self.cluster, stack, self.changed)
+        return ""
+
+
+def play(cluster: Cluster, generator, operators: list[Operator]) -> None:
+    """Let the commands run to their ends; raises what none of them would report as a message.
+
+    Somebody who is asked for confirmation may answer only after the other command has ended.
+    """
+    for operator in operators:
+        print(f"$ {operator.command}")
+        operator.start()
+    is_slow_to_answer, rounds = generator.random() < 0.5, 0
+    while running := [each for each in operators if not each.has_ended]:
+        ready = [each for each in running if not each.is_waiting]
+        if is_slow_to_answer and not all(each.is_asking for each in running):
+            ready = [each for each in ready if not each.is_asking]
+        if ready and generator.random() < 0.9:
+            generator.choice(ready).take_turn()
+            continue
+        rounds += 1
+        assert rounds < MAX_ROUNDS, f"a command does not end: {running[0].said[-3:]}"
+        cluster.round()
+        for operator in running:
+            operator.is_waiting = False
+    for operator in operators:
+        print(f"  {operator.command}: {operator.error or 'done'}")
+        if operator.error and not isinstance(operator.error, NodeagentError):
+            raise operator.error
