@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from nodeagent.core import paths
 from tests.campaigns.restore import site
 from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
@@ -51,6 +52,16 @@ def owner(lab, tmp_path_factory):
         advice.wait_recorded(made["server1"], "site_tables", "worker1")
         site.back_up(made)
         yield made
+
+
+def test_push_fails_with_the_error_of_the_storage(owner):
+    file = owner.laptop.home / "demo/restic.env"
+    right = file.read_text()
+    file.write_text(right.replace(volumes.STORAGE_PASSWORD, "wrong-4712"))
+    said = owner.laptop.type("nodeagent push demo")
+    file.write_text(right)
+    assert ("401" in said, said.endswith("exit 6")) == (True, True)
+    assert "wrong-4712" not in owner["server1"].read(str(paths.VOLUMES_GRANT))
 
 
 def test_remove_prints_a_move_that_loses_no_row(owner):

@@ -12,8 +12,9 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios import backups, volumes
+from tests.lab.scenarios import backups, shop, volumes
 from tests.lab.scenarios.volumes import Owner, query
+from tests.lab.standins import docker_client
 
 PAGE = "restore.md"
 ROWS = "SELECT string_agg(word, ' ') FROM words"
@@ -72,16 +73,6 @@ def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> 
     assert not any(password in text for text in texts)
 
 
-def test_push_fails_with_the_error_of_the_storage(owner: Owner) -> None:
-    file = owner.laptop.home / "demo/restic.env"
-    right = file.read_text()
-    file.write_text(right.replace(volumes.STORAGE_PASSWORD, "wrong-4712"))
-    said = owner.laptop.type("nodeagent push demo")
-    file.write_text(right)
-    assert ("401" in said, said.endswith("exit 6")) == (True, True)
-    assert "wrong-4712" not in owner["server1"].read(str(paths.VOLUMES_GRANT))
-
-
 def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner) -> None:
     files = owner["server1"].sh(f"cd /srv/files; {DESCRIBE_FILES}")
     owner.destroy("server1", "worker1")
@@ -133,3 +124,10 @@ def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
     assert "node.labels.nodeagent.data.site_database==true" in said
     start = f"docker run --rm --network none -v site_database:/data {cluster.BOX_IMAGE} true 2>&1"
     assert "_data.has-moved" in worker.sh(start, check=False)
+
+
+def test_a_renamed_database_is_refused_and_loses_no_row_with_prune(owner: Owner) -> None:
+    docker_client.install(owner.laptop.home / "bin")
+    said = owner.laptop.must(shop.write(owner))
+    [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
+    shop.rename_under_a_client(owner, node, "postgres")
