@@ -5,12 +5,14 @@ Each step needs the last.
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 
 import pytest
 
 from nodeagent.core import paths
+from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.service_state import STABLE_S
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
@@ -66,6 +68,15 @@ def test_a_service_is_up_after_each_kind_of_change(owner: Owner) -> None:
     assert server.sh("docker service inspect -f {{.UpdateStatus.State}} web") == "completed"
     server.sh("docker service rollback --detach web")
     wait_until_up(owner, "web")
+
+
+def test_a_tasks_version_grows_with_its_timestamp(owner: Owner) -> None:
+    """`SwarmListing.tasks_of` concludes from any exception that the clock was set back."""
+    listed = owner["server1"].sh("docker inspect $(docker service ps -q web each hourly)")
+    writes = sorted((task.version, task.updated_at) for task in map(SwarmTask, json.loads(listed)))
+    times = [updated_at for _, updated_at in writes]
+    assert writes[0][0] > 0
+    assert times == sorted(times)
 
 
 @pytest.mark.parametrize(("action", "words"), [("rollback", "rolled back"), ("pause", "paused")])
