@@ -7,7 +7,7 @@ import importlib
 import itertools
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -49,7 +49,13 @@ class Owner:
     def __getitem__(self, name: str) -> Machine:
         return self.machines[name]
 
-    def rent(self, numbers: Mapping[str, int], *, for_wireguard: bool = False) -> None:
+    def rent(
+        self,
+        numbers: Mapping[str, int],
+        *,
+        for_wireguard: bool = False,
+        prepare: Callable[[Machine], None] = lambda _machine: None,
+    ) -> None:
         """Boot plain machines with the images that they would pull; list them in machines.txt.
 
         WireGuard needs machines with their own kernel. They are slow, and get no PostgreSQL.
@@ -67,6 +73,7 @@ class Owner:
             self.machines[name] = machine
             let_in(machine, f"192.0.2.{number}", self.key)
             repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n", *sources)
+            prepare(machine)
             machine.boot()
             lines.append(f"{name} 192.0.2.{number} {machine.address}\n")
         (self.laptop.home / "machines.txt").write_text("".join(lines))
