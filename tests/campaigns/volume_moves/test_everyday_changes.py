@@ -52,6 +52,24 @@ def runs_release(node: Machine, release: int) -> bool:
     return f"RELEASE={release}" in node.sh(script, check=False)
 
 
+def test_an_interrupted_command_that_waits_for_a_lock_ends_on_its_server_too(owner):
+    """The move cannot proceed while its source is paused. It is cancelled in spite of its lock."""
+    laptop, server, source = owner.laptop, owner["server1"], owner["worker1"]
+    source.sh("nodeagent pause")
+    laptop.must(
+        "nodeagent move demo site_db worker2 >move 2>&1 & "
+        "until grep -q copying move; do sleep 0.2; done\n"
+        "nodeagent restore demo site_db >restore 2>&1 & "
+        "until grep -q 'move site_db worker2.*has locked' restore; do sleep 0.2; done\n"
+        "kill $!; ! wait $!"
+    )
+    is_waiting = "pgrep -f 'nodeagent restor[e]'"
+    wait_until(lambda: not server.sh(is_waiting, check=False), 60, "the relayed command to end")
+    laptop.must("nodeagent move demo site_db worker1")
+    source.sh("nodeagent resume")
+    assert advice.labelled(server, "site_tables") == ["worker1"]
+
+
 def move_off_full_disk(owner: volumes.Owner, full: Machine, target: Machine) -> str:
     with volumes.writing([full, target], "site_db") as writes:
         full.sh(FILL, timeout_s=300)
