@@ -174,6 +174,7 @@ class VolumePlanner:
                 advice += ["Or, to continue without that data:", f"  {empty}"]
             elif restore.command:
                 advice = ["To follow it:", f"  {shlex.join(restore.command)}"]
+                advice += restore_advice.how_to_cancel(restore, path)
             yield Refusal((users or self.services)[0], f"{work} has not finished", advice)
         for service in self.services:
             present = swarm.by_name.get(service.name)

@@ -30,6 +30,14 @@ def subject_of(restore: VolumeRestore) -> str:
     return restore.services[0] if restore.services else f"volume/{restore.names[0]}"
 
 
+def how_to_cancel(restore: VolumeRestore, directory: str) -> list[str]:
+    """Return the lines that advise cancelling a move; none for a restore, or if it is too late."""
+    if not (restore.is_move and restore.is_running) or restore.state == "returning":
+        return []
+    words = ["nodeagent", "move", directory, subject_of(restore), restore.source]
+    return ["Or, to cancel it:", f"  {shlex.join(words)}"]
+
+
 def free_node(
     restore: VolumeRestore,
     services: Iterable[SwarmService],

@@ -52,6 +52,7 @@ class Cluster:
         self.restic_version, self.is_storage_down = (0, 18), False
         self.changed: Callable[[], None] = lambda: None  # is called after each change of an agent
         self.rows: dict[str, list[str]] = {}  # acknowledged, by the volume
+        self.paused = ""  # a node whose agent does nothing
         self.may_go_back = False  # a restore is meant to replace rows
         self.is_meddled_with = False  # by Docker's client, so that harm only has to be reported
         self.may_share: Callable[[Container, Container], bool] = lambda *_containers: False
@@ -142,7 +143,8 @@ class Cluster:
         for machine in self.world.machines.values():
             machine.clock.t = now
         for name, host in self.hosts.items():
-            self._run_node(name, host)
+            if name != self.paused:
+                self._run_node(name, host)
             self.swarm.tick()
             self._write()
 

@@ -117,6 +117,7 @@ class Operator:
     files: Files
     command: str
     is_killed_now: Callable[[], bool] = lambda: False
+    is_repeated: bool = True
     said: list[str] = field(default_factory=list)
     error: BaseException | None = None
     is_waiting: bool = False  # for time to pass
@@ -158,7 +159,8 @@ class Operator:
                 self._wait(0)  # its locks last for a while
                 for session in self._sessions:
                     self.cluster.world.end_session(session)
-                self.has_ended = "To undo" in str(self.said)  # again, it would be a second restore
+                # After its last line, a restore that is typed again would be a second restore.
+                self.has_ended = "To undo" in str(self.said) or not self.is_repeated
             except BaseException as error:  # noqa: BLE001  `play` raises it in the test's thread
                 self.error, self.has_ended = error, True
         self._handed_over.release()
@@ -198,7 +200,8 @@ class Operator:
         if verb == "deploy":
             stack = stack_of(name.removesuffix(".yaml"), self.files[name.removesuffix(".yaml")])
             typed = ["nodeagent", verb, directory, name]
-            request = DeployRequest(stack, typed, False, "--prune" in words, 600, lambda _: None)
+            timeout_s = int(options.get("--timeout", 600))
+            request = DeployRequest(stack, typed, False, "--prune" in words, timeout_s, Mock())
             target: Any = _Target(self, host)
             deployment = Deployment(
                 request, target, Directory(Path(directory), Mock()), host.clock, self._say

@@ -166,6 +166,24 @@ class History:
         for operator in operators:
             self.insist(operator)
 
+    def move_that_is_stuck(self) -> None:
+        """Its command was killed, and its worker is paused. `deploy` says how to cancel it."""
+        cluster = self.cluster
+        if cluster.node_of("shop_log") == NODES[0]:
+            self.must(f"nodeagent move demo {self.service} {NODES[1]}")
+            cluster.rounds(3)
+        cluster.paused = cluster.node_of("shop_log")
+
+        def has_begun():
+            return any(each.is_running for each in cluster.locations.restores)
+
+        move = f"nodeagent move demo {self.service} {self.other_node()}"
+        play(cluster, self.random, [Operator(cluster, {}, move, has_begun, is_repeated=False)])
+        [refused] = self.type(f"{DEPLOY_SHOP} --timeout 30")
+        self.must(refused.printed_commands[-1])
+        self.must(DEPLOY_SHOP)
+        cluster.paused = ""
+
     def restore_and_undo(self, command: str, *others: str) -> None:
         """The restore replaces the rows of all its volumes, and its undo brings them all back."""
         cluster = self.cluster
@@ -311,7 +329,7 @@ EVENTS = (
     *("two_moves", "restore_the_stack", "restore_one_volume_elsewhere", "restore_during_a_move"),
     *("release_that_never_starts", "task_crashes", "plain_container", "plain_container_in_the_way"),
     *("rename_with_dockers_client", "scale", "scale_without_the_pin", "delete_a_volume"),
-    *("start_over_on_purpose", "restore_elsewhere"),
+    *("start_over_on_purpose", "restore_elsewhere", "move_that_is_stuck"),
 )
 
 

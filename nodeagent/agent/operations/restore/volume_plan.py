@@ -525,7 +525,8 @@ def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
     )
     work = "move" if restore.is_move else "restore"
     names = " and ".join(restore.names)
-    return RefusedError(f"another {work} of {names} has not finished. To continue it:\n  {command}")
+    lines = [f"another {work} of {names} has not finished. To continue it:", f"  {command}"]
+    return RefusedError("\n".join([*lines, *restore_advice.how_to_cancel(restore, directory)]))
 
 
 def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) -> RefusedError:
