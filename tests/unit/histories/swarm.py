@@ -17,6 +17,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
+from nodeagent.core.errors import HostError
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, TaskTemplate
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
@@ -65,6 +66,10 @@ class Engine:
     def remove_volume(self, name):
         if not any(name in each.directories for each in self._running):
             shutil.rmtree(self.place(name).parent, ignore_errors=True)
+
+    def pull_if_missing(self, image, _registry_auth):
+        if image == BROKEN_IMAGE:
+            raise HostError("pull", image, "manifest unknown")
 
     def containers(self):
         return [
