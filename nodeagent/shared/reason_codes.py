@@ -29,7 +29,7 @@ ReasonCode = Literal[
     "no-socket-activation",  # dockerd takes no sockets from systemd
     "engine-port-closed",
     # Of the Swarm
-    "report-due",  # the node's volumes or containers have changed, which is no fault
+    "report-due",  # the node's volumes or containers have changed; nothing is wrong
     "swarm-locked",  # by autolock, until `docker swarm unlock`
     "container-not-running",  # a container of the classic Swarm itself
 ]

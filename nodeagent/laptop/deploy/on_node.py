@@ -36,10 +36,10 @@ def volumes_and_containers() -> "dict[str, Any]":
         if volume["Driver"] == "local":
             file = os.path.join(os.path.dirname(directory), paths.VOLUME_IDENTITY_NAME)
             if os.path.exists(file):
-                created[volume["Name"]] = read_text(file).strip()
+                created[volume["Name"]] = read_text(file)
             if not os.path.exists(directory):
                 blocked.append(volume["Name"])
-    report = json.loads(read_text(paths.VOLUMES_REPORT) or "{}")  # noqa: TID251
+    report = json.loads(read_text(paths.VOLUMES_REPORT) or "{}")  # noqa: TID251 - our own file
     return {
         "mounts": read_text(paths.MOUNT_TABLE),
         "volumes": volumes,

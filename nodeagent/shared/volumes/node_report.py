@@ -5,6 +5,7 @@ The agent publishes this report, and `deploy` builds a fresh one over SSH.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
@@ -15,6 +16,12 @@ from nodeagent.shared.volumes.mounts import device_of, is_concurrent, local_moun
 MAX_VOLUMES = 2000  # of one node; with these limits, a report fits into a key of Consul
 MAX_CONTAINERS = 200
 MAX_SERVICE_IDS = 5  # for one volume
+_IDENTITY = re.compile(r"\d{1,20}\.\d{1,20}")
+
+
+def identity_in(text: str) -> str:
+    """Return the identity in the text of a volume's file; "" if that file is damaged."""
+    return text.strip() if _IDENTITY.fullmatch(text.strip()) else ""
 
 
 def named_local_volumes(volumes: Sequence[Volume]) -> list[Volume]:
@@ -31,14 +38,15 @@ def build_report(
 ) -> LocalVolumes:
     """Return the report. `blocked` are the volumes whose directory is missing.
 
-    `created` has the identities that the volumes' files contain, and `restored` is as in
+    `created` has the text of each volume's identity file, and `restored` is as in
     `VolumeReport`.
     """
     local = named_local_volumes(volumes)
     identities = {}
     for name in sorted(created):
-        is_restored = restored.get(name) == created[name]
-        identities[name] = VolumeIdentity(created[name], is_restored, service_ids(name, containers))
+        identity = identity_in(created[name])
+        is_restored = restored.get(name) == identity
+        identities[name] = VolumeIdentity(identity, is_restored, service_ids(name, containers))
     devices = {each.name: device_of(each.options) for each in local if each.is_bind}
     by_name = {each.name: each for each in volumes}
     plain = [_as_writer(each, by_name) for each in containers if not each.service and each.may_run]

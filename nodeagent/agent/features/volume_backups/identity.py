@@ -10,7 +10,6 @@ sandbox cannot write to Docker's data directory, so the files are written in a t
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -26,7 +25,6 @@ JOB = StartTransientUnit(
     (str(paths.LAUNCHER), "identify-volumes"),
     ("Restart=on-failure", "RestartSec=30", "LogLevelMax=notice"),
 )
-_IDENTITY = re.compile(r"\d{1,20}\.\d{1,20}")
 
 
 def read(files: Files, volume: Volume | None) -> str | None:
@@ -36,7 +34,7 @@ def read(files: Files, volume: Volume | None) -> str | None:
     text = files.read(_file_of(volume))
     if text is None:
         return None if files.exists(_file_of(volume).parent) else ""
-    return text.strip() if _IDENTITY.fullmatch(text.strip()) else ""
+    return node_report.identity_in(text)
 
 
 def of_directory(files: Files, volume: Volume | None, directory: Path) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any
 
@@ -9,16 +10,16 @@ from nodeagent.core.json_records import dump
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.volumes.listings import Volume
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.volume_records import (
-    LocalVolumes,
     Location,
     LocationHistory,
     PlainContainer,
-    VolumeIdentity,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.node_report import build_report
 
 KEYS = keys_of("demo")
 NODES = ("alder", "birch", "cedar")
@@ -53,9 +54,10 @@ def cluster(*services, home="alder", copies=("alder",), identity=ORIGINAL, plain
     history = LocationHistory({"data": record} if home else {}, (), per_node)
     entries = {KEYS.volume_locations: Entry(dump(history), 1)}
     for name in NODES:
-        identities = {"data": VolumeIdentity(identity)} if name in copies else {}
+        created = {"data": identity} if name in copies else {}
+        volumes = [Volume({"Name": each, "Driver": "local"}) for each in created]
         containers = (PlainContainer("by-hand", plain),) if plain and name == "alder" else ()
-        report = LocalVolumes(tuple(identities), identities, containers)
+        report = replace(build_report(volumes, (), (), created, {}), containers=containers)
         entries[KEYS.local_volumes(name)] = Entry(dump(report), 1)
     tasks = [task for _, own in services for task in own]
     return Locations(SwarmListing([each for each, _ in services], tasks, nodes), KEYS, entries)

@@ -55,7 +55,7 @@ PROBLEMS: dict[str, Any] = {
     ),
     "was deleted": (cluster(STOPPED, copies=()), "deleted"),
     "was created again": (cluster(DB, identity="200.0"), "deleted"),
-    "has an unreadable identity": (cluster(DB, identity=""), ""),
+    "has a damaged identity file": (cluster(DB, identity="\0\0"), ""),
     "was removed with its service": (cluster(service("blog_db"), identity="200.0"), ""),
     "has a second replica pending, and another copy": (
         cluster(service("shop_db", on=NODES[:1], replicas=2), copies=NODES[:2]),
