@@ -336,9 +336,9 @@ class _Removal:
             self._remove_from_swarm()
         if self.machine not in self.states or not self.states[self.machine].is_node:
             self._maintenance.forget(self._node)
-        self.cluster.directory.write_machines(remaining)
         if self.ends_membership:
             _show_restore_commands(self.cluster, self._node)
+        self.cluster.directory.write_machines(remaining)  # last, so that it can be run again
 
     def _remove_from_swarm(self) -> None:
         """Return when the servers have removed a machine that has left or is destroyed."""
