@@ -218,9 +218,10 @@ def test_a_move_is_cancelled_by_naming_its_old_node_and_no_other_begins(cluster)
     with pytest.raises(KeyboardInterrupt):
         cluster.type(MOVE)
     cluster.before_round = lambda: None
+    cancel = "nodeagent move demo db worker21"
     for other in ("nodeagent move demo db server11", f"{RESTORE} --empty"):
-        assert advice_after(cluster, other) == [MOVE]
-    cluster.type("nodeagent move demo db worker21")
+        assert advice_after(cluster, other) == [MOVE, cancel]
+    cluster.type(cancel)
     assert_settled_on(cluster, "worker21")
 
 
