@@ -72,7 +72,10 @@ def wait_stack(machines: Iterable[Machine], db_on: str, timeout_s: float = 120) 
         if with_db != [db_on]:
             return Waiting(f"db is on {with_db}")
         for machine in machines:
-            web = container(machine, "web").partition(" ")[0]
+            listed = container(machine, "web")
+            if "\n" in listed:  # a node that was cut off starts the new task beside the old one
+                return Waiting(f"{machine.name} has two containers of web")
+            web = listed.partition(" ")[0]
             asked = f"docker exec {web} timeout 2 wget -qO- http://db/all 2>&1"
             answer = machine.sh(asked, check=False) if web else "no web"
             if answer.strip() != SERVED:
