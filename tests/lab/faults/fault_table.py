@@ -27,10 +27,7 @@ ADDRESSES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
 
 #: Those that the gate tries: the host, Consul, the Engine, the Swarm, the agent and cloud-init.
 #: The campaign `diagnose_nodes` has all others.
-IN_THE_GATE = (
-    *("disk-full", "consul-config-comma", "daemon-json-trailing-comma"),
-    *("swarm-certificate-cut-off", "secrets-readable", "cloud-init-errors"),
-)
+IN_THE_GATE = ("disk-full", "daemon-json-trailing-comma", "swarm-certificate-cut-off")
 BY_NAME = {fault.name: fault for fault in FAULTS}
 
 
