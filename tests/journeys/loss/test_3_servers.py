@@ -12,6 +12,7 @@ from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster, servers_name
 from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.diagnosis import diagnose
 from tests.lab.observers.membership import voters
 from tests.lab.observers.units import invocation
 from tests.lab.rig.host import Waiting, wait_until
@@ -115,3 +116,12 @@ def test_one_command_keeps_the_swarm_when_two_of_three_servers_are_lost(
     assert lost[0].name not in (tmp_path / "demo/machines.txt").read_text()
     backups.wait_members(first, site.machines)
     backups.wait_stack(site.all, "worker1")
+
+    # The warning stays until the servers are replaced, or the owner accepts the smaller cluster.
+    def warning() -> str | Waiting:
+        rows = [row for row in diagnose(first)[1]["checks"] if row["id"] == "consul.autopilot"]
+        found = [row for row in rows if "has left 1 of 3 servers" in row["cause"]]
+        return str(found[0]["evidence"][0]) if found else Waiting(rows)
+
+    advice = wait_until(warning, 90, "diagnose to report the lost servers")
+    laptop.must(advice.partition("run on your computer: ")[2])
