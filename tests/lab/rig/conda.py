@@ -40,6 +40,14 @@ def actionlint() -> Path:
     return _environment("actionlint", "actionlint>=1.7", "shellcheck") / "bin/actionlint"
 
 
+def compose() -> Path:
+    return _environment("compose", "--no-deps", "docker-compose>=5.5,<6") / "bin/docker-compose"
+
+
+def docker_client() -> Path:
+    return _environment("docker", "--no-deps", "docker-cli>=29.3,<30") / "bin/docker"
+
+
 def seaweedfs() -> Path:
     return _environment("seaweedfs", "seaweedfs") / "bin/weed"
 

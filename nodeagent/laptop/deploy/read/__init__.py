@@ -1,0 +1,1 @@
+"""The first stage of `deploy`: reads Compose files and variables into one `Project`."""

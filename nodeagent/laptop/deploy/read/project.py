@@ -1,0 +1,49 @@
+"""The result of reading Compose files: one model, and where each of its values was written."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import field
+from pathlib import Path
+from typing import Any
+
+from nodeagent.core.errors import Problem
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+
+KeyPath = tuple[str | int, ...]  # such as ("services", "web", "ports", 0)
+
+
+@frozen_dataclass
+class Place:
+    """A line of a file."""
+
+    file: str
+    line: int | None = None
+
+    def problem(self, subject: str, message: str, hint: str = "") -> Problem:
+        return Problem(self.file, self.line, subject, message, hint)
+
+
+@frozen_dataclass
+class Project:
+    """The merged files. Nothing may be deployed if there are problems."""
+
+    name: str
+    paths: Sequence[Path]  # as they were typed
+    #: As `docker-compose config --format json` prints it, with the services of active profiles.
+    #: Unknown keys are kept. A value that has a problem is left out.
+    model: dict[str, Any] = field(repr=False)
+    places: Mapping[KeyPath, Place] = field(repr=False)
+    #: The content of each config and secret, by its section and key.
+    contents: Mapping[tuple[str, str], bytes] = field(repr=False)
+    #: The bind mounts of paths on this computer, by service and target: the path as it was written.
+    local_mounts: Mapping[tuple[str, str], str]
+    inactive_services: Collection[str]  # the keys of services whose profiles are not selected
+    problems: Sequence[Problem]
+
+    def place(self, *keys: str | int) -> Place:
+        """Return where a value was last set, or else where its nearest parent was."""
+        for length in range(len(keys), 0, -1):
+            if keys[:length] in self.places:
+                return self.places[keys[:length]]
+        return Place(str(self.paths[0]))

@@ -1,0 +1,104 @@
+"""A stack as the Engine's specs: the result of translating its files, and the input of the plan.
+
+The specs refer to networks, configs and secrets by name, and to images by tag. The plan adds what
+depends on the cluster: ids, digests, the versions of configs and secrets, and pins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field
+from functools import cached_property
+from typing import Literal
+
+from nodeagent.core.errors import Problem
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.read.project import Place
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import data_risks
+from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, SharedStorage
+
+IMAGE_LABEL = "com.docker.stack.image"  # the image as it is written in the file
+
+Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
+FileKind = Literal["config", "secret"]
+
+_TWO_WRITERS_FIXES = {
+    "start-first": "write `order: stop-first` in its update_config",
+    "replicas": "write `replicas: 1`; or, for a volume on each node, "
+    "`placement: {max_replicas_per_node: 1}`",
+}
+
+
+@frozen_dataclass
+class ServiceSpec:
+    """A service of the file."""
+
+    key: str
+    place: Place
+    spec: JsonObject = field(repr=False)  # the body of `POST /services/create`
+    #: By full name. They are services of this stack, and form no cycle.
+    depends_on: Mapping[str, Condition] = field(default_factory=dict)
+    is_implied_job: bool = False  # it is a job only because another service awaits its completion
+    keeps_digest: bool = False  # while its tag is the same, as with `pull_policy: missing`
+
+    @cached_property
+    def service(self) -> SwarmService:
+        return SwarmService.with_spec(self.spec)
+
+    @property
+    def name(self) -> str:
+        return self.service.name
+
+    def problem(self, message: str, hint: str = "") -> Problem:
+        return self.place.problem(f"service {self.key}", message, hint)
+
+
+@frozen_dataclass
+class NetworkSpec:
+    """A network that a service uses, other than `host` and the Engine's other own networks."""
+
+    key: str
+    place: Place
+    name: str
+    spec: JsonObject | None  # the body of `POST /networks/create`; None if it is external
+
+
+@frozen_dataclass
+class FileSpec:
+    """A config or a secret."""
+
+    kind: FileKind
+    key: str
+    place: Place
+    name: str  # by which the services' specs refer to it
+    spec: JsonObject | None  # to create it, without `Data`; None if it is external
+    content: bytes = field(default=b"", repr=False)
+    is_versioned: bool = False  # it has no `name` of its own, so it is named after its content
+
+
+@frozen_dataclass
+class StackSpecs:
+    """Everything that a stack should consist of."""
+
+    name: str
+    services: Sequence[ServiceSpec]
+    networks: Sequence[NetworkSpec] = ()
+    files: Sequence[FileSpec] = ()
+    external_volumes: Collection[str] = ()
+    inactive_services: Collection[str] = ()  # full names; not deployed, and not pruned either
+    notes: Sequence[str] = ()  # whole sentences, about keys that cannot matter or were translated
+    warnings: Sequence[Problem] = ()  # about keys that would matter, but have no effect
+
+    @cached_property
+    def by_name(self) -> dict[str, ServiceSpec]:
+        return {service.name: service for service in self.services}
+
+    def two_writers(self, shared: SharedStorage) -> Iterator[Problem]:
+        """Yield a problem for each service whose own tasks would write to one volume."""
+        for each in self.services:
+            for risk in data_risks.find_risks([each.service], shared):
+                label = f"`labels: [{CONCURRENT_LABEL}=true]`"
+                hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
+                yield each.problem(risk.message.replace(f" of service {risk.service}", ""), hint)
