@@ -1,0 +1,172 @@
+"""Translates the keys of a service that describe its containers, except mounts and files."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+
+from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
+from nodeagent.machine.model import JsonObject
+
+MAX_IMAGE_PATH_LENGTH = 255
+# The grammar of github.com/distribution/reference
+_HOST_PART = r"[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?"
+_REGISTRY = rf"(?:{_HOST_PART}(?:\.{_HOST_PART})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?"
+_PATH_PART = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*"
+_IMAGE = re.compile(
+    rf"(?:{_REGISTRY}/)?(?P<path>{_PATH_PART}(?:/{_PATH_PART})*)(?::\w[\w.-]{{0,127}})?"
+    r"(?:@(?:sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}))?",
+    re.ASCII,
+)
+_SWARM_TEMPLATE = re.compile(r"""\{\{(-?\s*["`]|[^{}]*\.(Service|Node|Task)\b)""")
+_HEALTH_DURATIONS = {"interval": "Interval", "timeout": "Timeout"}
+_HEALTH_DURATIONS |= {"start_period": "StartPeriod", "start_interval": "StartInterval"}
+_MIN_HEALTH_DURATION_NS = 10**6
+_SECURITY_OPTIONS: dict[str, JsonObject] = {
+    "no-new-privileges": {"NoNewPrivileges": True},
+    "no-new-privileges=true": {"NoNewPrivileges": True},
+    "no-new-privileges=false": {},
+    "seccomp=unconfined": {"Seccomp": {"Mode": "unconfined"}},
+    "apparmor=unconfined": {"AppArmor": {"Mode": "disabled"}},
+    "apparmor=docker-default": {},
+}
+
+
+def container_spec(service: Entry) -> JsonObject:
+    added, dropped = _capabilities(service["cap_add"]), _capabilities(service["cap_drop"])
+    return fields(
+        Image=_image(service),
+        Labels=service["labels"].stack_labels(),
+        Command=_entrypoint(service),
+        Args=service["command"].value,
+        Hostname=service["hostname"].value,
+        Env=sorted(map(_variable, service["environment"])),
+        Dir=service["working_dir"].value,
+        User=service["user"].value,
+        Groups=service["group_add"].value,
+        Privileges=_privileges(service["security_opt"]),
+        Init=service["init"].value,
+        StopSignal=service["stop_signal"].value,
+        StopGracePeriod=service["stop_grace_period"].nanoseconds(),
+        TTY=service["tty"].value or None,
+        OpenStdin=service["stdin_open"].value or None,
+        ReadOnly=service["read_only"].value or None,
+        Healthcheck=_healthcheck(service["healthcheck"]),
+        Hosts=[_host(each.value) for each in service["extra_hosts"]],
+        DNSConfig=_dns_config(service),
+        Isolation=service["isolation"].choice(["default"]),
+        Sysctls=service["sysctls"].value or None,
+        CapabilityAdd=sorted(added),
+        CapabilityDrop=sorted(dropped - added),
+        Ulimits=sorted(map(_ulimit, service["ulimits"]), key=lambda limit: limit["Name"]),
+        OomScoreAdj=service["oom_score_adj"].number(-1000, 1000) or None,
+    )
+
+
+def _image(service: Entry) -> str:
+    image = service["image"]
+    if not image:
+        if image.is_set or not image.is_written:
+            built = ", and deploy does not build one" * ("build" in service)
+            hint = f"push an image to a registry, and write `image: REGISTRY/{service.key}:TAG`"
+            service.refuse(f"has no image{built}", hint)
+        return ""
+    name = str(image.value)
+    found = _IMAGE.fullmatch(name)
+    if name.endswith(":"):
+        image.refuse("the tag of its image is empty", "write a tag, or set its variable")
+    elif not found or len(found["path"]) > MAX_IMAGE_PATH_LENGTH or _is_image_id(name):
+        hint = "write REGISTRY/NAME:TAG, with the name in lower case"
+        image.refuse("image is not a valid reference", hint)
+    return name
+
+
+def _is_image_id(name: str) -> bool:
+    return re.fullmatch(r"[0-9a-f]{64}", name) is not None
+
+
+def _entrypoint(service: Entry) -> list[str] | None:
+    entrypoint: list[str] | None = service["entrypoint"].value
+    if entrypoint != []:
+        return entrypoint
+    if service["command"]:
+        return [""]  # a Swarm treats an empty list as unset
+    service["entrypoint"].warn("an empty entrypoint has no effect without a command", "add command")
+    return None
+
+
+def _variable(variable: Entry) -> str:
+    """Return `NAME=value`. A Swarm refuses a value with `{{` unless it is one of its templates."""
+    if not variable.is_set:
+        return variable.key
+    value = str(variable.value)
+    if not _SWARM_TEMPLATE.search(value):
+        value = value.replace("{{", '{{"{{"}}')
+    return f"{variable.key}={value}"
+
+
+def _capabilities(listed: Entry) -> set[str]:
+    names = {each.value.strip().upper() for each in listed} - {"RESET"}
+    if "ALL" in names:
+        return {"ALL"}
+    return {"CAP_" + name.removeprefix("CAP_") for name in names}
+
+
+def _privileges(options: Entry) -> JsonObject:
+    privileges: JsonObject = {}
+    for each in options:
+        option = each.value if "=" in each.value else each.value.replace(":", "=", 1)
+        if option in _SECURITY_OPTIONS:
+            privileges |= _SECURITY_OPTIONS[option]
+        elif option == "label=disable":
+            privileges.setdefault("SELinuxContext", {})["Disable"] = True
+        elif found := re.fullmatch(r"label=(user|role|type|level):(.+)", option):
+            privileges.setdefault("SELinuxContext", {})[found[1].title()] = found[2]
+        else:
+            name = option.partition("=")[0]
+            each.warn(f"security_opt {name} has no effect: a Swarm cannot apply this value")
+    return privileges
+
+
+def _healthcheck(check: Entry) -> JsonObject | None:
+    if not check.is_set:
+        return None
+    if check["disable"]:
+        return {"Test": ["NONE"]}
+    test = check["test"].value
+    if test and test[0] not in ("CMD", "CMD-SHELL", "NONE"):
+        check["test"].warn("healthcheck.test has no effect", "begin it with CMD or CMD-SHELL")
+    spec = fields(Test=test, Retries=check["retries"].number(most=2**31 - 1) or None)
+    for key, name in _HEALTH_DURATIONS.items():
+        if duration := check[key].nanoseconds():
+            spec[name] = duration
+            if duration < _MIN_HEALTH_DURATION_NS:
+                check[key].refuse(f"{check[key].label} must be at least 1ms")
+    return spec
+
+
+def _host(entry: str) -> str:
+    name, _, address = entry.partition("=")
+    return f"{address} {name}"
+
+
+def _dns_config(service: Entry) -> JsonObject | None:
+    servers = []
+    for server in service["dns"]:
+        try:
+            ipaddress.ip_address(server.value)
+            servers.append(server.value)
+        except ValueError:
+            server.warn("a server in dns has no effect, because it is not an IP address")
+    search, options = service["dns_search"].value, service["dns_opt"].value
+    return fields(Nameservers=servers, Search=search, Options=options) or None
+
+
+def _ulimit(limit: Entry) -> JsonObject:
+    is_single = not isinstance(limit.value, dict)
+    soft, hard = (limit, limit) if is_single else (limit["soft"], limit["hard"])
+    return {
+        "Name": limit.key,
+        "Soft": soft.number(-MAX_NUMBER) or 0,
+        "Hard": hard.number(-MAX_NUMBER) or 0,
+    }

@@ -1,0 +1,296 @@
+"""What `deploy` does with each key of the Compose specification.
+
+`make reference` generates docs/compose-keys.md from this table.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.translate.entries import Entry
+from nodeagent.spec.value_types import did_you_mean
+
+
+class Outcome(enum.Enum):
+    TRANSLATED = "translated"
+    IGNORED = "ignored"  # it cannot matter
+    WARNING = "warning"  # it would be refused, but `docker stack deploy` accepts it
+    REFUSED = "refused"
+
+
+@frozen_dataclass
+class Rule:
+    """The outcome of a key. Only the keys below a translated key have rules of their own."""
+
+    outcome: Outcome
+    text: str = ""  # how it is translated, or why it is not
+    fix: str = ""
+    default: object = None  # a value that asks for what a Swarm does anyway
+
+
+def _translated(text: str = "") -> Rule:
+    return Rule(Outcome.TRANSLATED, text)
+
+
+def _ignored(reason: str) -> Rule:
+    return Rule(Outcome.IGNORED, reason)
+
+
+def _warning(reason: str, fix: str = "", default: object = None) -> Rule:
+    return Rule(Outcome.WARNING, reason, fix, default)
+
+
+def _refused(reason: str, fix: str = "remove it", default: object = None) -> Rule:
+    return Rule(Outcome.REFUSED, reason, fix, default)
+
+
+def _each(keys: str, rule: Rule | None = None) -> dict[str, Rule]:
+    return dict.fromkeys(keys.split(), rule or _translated())
+
+
+_NO_GPUS = _refused(
+    "a Swarm cannot reserve devices",
+    "remove it; for a GPU, use deploy.resources.reservations.generic_resources",
+)
+_NO_MODELS = _refused("a Swarm has no model runner", "run the model as a service")
+_NO_NAMESPACE = "a task cannot share or choose this namespace"
+_NO_ADDRESS = "a Swarm chooses the addresses of its tasks"
+_USE_NAME = "reach the service by its name"
+_UPDATE = _each("parallelism delay failure_action monitor max_failure_ratio order")
+_FILE_REFERENCE = _each("source target uid gid mode")
+_FILE = {
+    **_each("file environment external labels template_driver"),
+    "name": _translated("with a name of its own, its content cannot be changed"),
+}
+
+_SERVICE = {
+    **_each("cap_add cap_drop command configs deploy dns dns_opt dns_search env_file extends"),
+    **_each("extra_hosts group_add healthcheck hostname image init label_file labels logging"),
+    **_each("networks oom_score_adj ports profiles read_only secrets stdin_open"),
+    **_each("stop_grace_period stop_signal sysctls tty ulimits user volumes working_dir"),
+    "container_name": _translated("as an alias on the service's networks"),
+    "cpus": _translated("as `deploy.resources.limits.cpus`"),
+    "depends_on": _translated("it orders the deployment, but not later restarts"),
+    "entrypoint": _translated("an empty one needs a `command`"),
+    "environment": _translated(
+        "Swarm fills in templates such as `{{.Node.Hostname}}`; other text in `{{ }}` is kept"
+    ),
+    "isolation": _translated("only `default`, because the nodes run Linux"),
+    "links": _translated("as aliases of the linked service, and as `depends_on`"),
+    "mem_limit": _translated("as `deploy.resources.limits.memory`"),
+    "mem_reservation": _translated(
+        "as `deploy.resources.reservations.memory`, so a node must have that much unreserved"
+    ),
+    "network_mode": _translated(
+        "`host` is the node's network, where `ports` are not needed; `bridge` is the stack's "
+        "default network; any other mode gets a warning"
+    ),
+    "pids_limit": _translated("as `deploy.resources.limits.pids`"),
+    "pull_policy": _translated(
+        "`missing`, `if_not_present` and `never` keep the running digest while the tag is the "
+        "same; a node still pulls an image that it lacks"
+    ),
+    "restart": _translated("as `deploy.restart_policy`, unless that is set"),
+    "scale": _translated("as `deploy.replicas`"),
+    "security_opt": _translated(
+        "`no-new-privileges`, `label`, `seccomp=unconfined` and `apparmor=unconfined`; any other "
+        "option gets a warning"
+    ),
+    "shm_size": _translated("as a tmpfs at `/dev/shm`"),
+    "tmpfs": _translated("with `size`, `mode`, `ro` and `exec`; `uid` and `gid` get a warning"),
+    "volumes_from": _translated(
+        "the named volumes and the nodes' paths that the other service lists, but not the "
+        "volumes that only its image declares"
+    ),
+    "attach": _ignored("it only selects the logs that Compose prints"),
+    "build": _ignored("the nodes pull `image`, which the service must have"),
+    "develop": _ignored("only `docker compose watch` uses it"),
+    "expose": _ignored("services on one network reach all of each other's ports"),
+    "platform": _ignored("each node pulls the image for its own architecture"),
+    "pull_refresh_after": _ignored("tags are resolved only when you deploy"),
+    "cgroup_parent": _warning("a Swarm chooses the cgroups of its tasks"),
+    "cgroupns_mode": _warning(_NO_NAMESPACE, default="private"),  # only Docker's client has it
+    "devices": _warning("a Swarm cannot give devices to a task"),
+    "domainname": _warning("a task has only a host name", "write the full name in hostname"),
+    "external_links": _warning("a Swarm has no links", "attach both to one external network"),
+    "ipc": _warning(_NO_NAMESPACE, default="private"),
+    "mac_address": _warning(_NO_ADDRESS),
+    "pid": _warning(_NO_NAMESPACE),
+    "privileged": _warning("a Swarm has no privileged tasks", "list what it needs in cap_add"),
+    "userns_mode": _warning(_NO_NAMESPACE),
+    "annotations": _refused("a Swarm cannot pass annotations to the runtime", "use labels"),
+    "blkio_config": _refused("a Swarm cannot limit the use of disks"),
+    "cgroup": _refused(_NO_NAMESPACE, default="private"),
+    **_each(
+        "cpu_count cpu_percent cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpu_shares cpuset",
+        _refused("a Swarm can only limit or reserve a number of CPUs", "use cpus"),
+    ),
+    "credential_spec": _refused("it is for Windows, and the nodes run Linux"),
+    "device_cgroup_rules": _refused("a Swarm cannot give devices to a task"),
+    "gpus": _NO_GPUS,
+    **_each(
+        "mem_swappiness memswap_limit oom_kill_disable",
+        _refused("a Swarm can only limit or reserve memory", "remove it, and keep mem_limit"),
+    ),
+    "models": _NO_MODELS,
+    **_each(
+        "post_start pre_start pre_stop",
+        _refused("a Swarm has no hooks", "run the command in the entrypoint, or as a job"),
+    ),
+    "provider": _refused("a Swarm runs only containers", "write an image instead"),
+    "runtime": _refused("tasks use their node's default runtime", default="runc"),
+    "storage_opt": _refused("a Swarm cannot pass options to the storage driver"),
+    "use_api_socket": _refused(
+        "a Swarm cannot pass on your Docker login", "mount /var/run/docker.sock instead"
+    ),
+    "uts": _refused(_NO_NAMESPACE, 'write `hostname: "{{.Node.Hostname}}"` instead'),
+}
+
+#: The rules for the keys of each mapping. `*` stands for any name, and for any item of a list.
+KEYS: Mapping[str, Mapping[str, Rule]] = {
+    "": {
+        **_each("name include services networks volumes configs secrets"),
+        "version": _ignored("it is obsolete"),
+        "models": _NO_MODELS,
+    },
+    "include.*": _each("path env_file project_directory"),
+    "services.*": _SERVICE,
+    "services.*.configs.*": _FILE_REFERENCE,
+    "services.*.depends_on.*": {
+        "condition": _translated("`service_completed_successfully` makes the other service a job"),
+        "required": _translated(),
+        "restart": _ignored("a service is restarted only if its own definition changes"),
+    },
+    "services.*.deploy": {
+        **_each("mode replicas endpoint_mode labels placement resources restart_policy"),
+        **_each("update_config rollback_config"),
+    },
+    "services.*.deploy.placement": _each("constraints preferences max_replicas_per_node"),
+    "services.*.deploy.placement.preferences.*": _each("spread"),
+    "services.*.deploy.resources": _each("limits reservations"),
+    "services.*.deploy.resources.limits": _each("cpus memory pids"),
+    "services.*.deploy.resources.reservations": {
+        **_each("cpus memory generic_resources"),
+        "devices": _NO_GPUS,
+    },
+    "services.*.deploy.resources.reservations.generic_resources.*": _each("discrete_resource_spec"),
+    "services.*.deploy.resources.reservations.generic_resources.*.discrete_resource_spec": _each(
+        "kind value"
+    ),
+    "services.*.deploy.restart_policy": _each("condition delay max_attempts window"),
+    "services.*.deploy.rollback_config": _UPDATE,
+    "services.*.deploy.update_config": _UPDATE,
+    "services.*.env_file.*": _each("path format required"),
+    "services.*.extends": _each("service file"),
+    "services.*.healthcheck": _each(
+        "test disable interval timeout retries start_period start_interval"
+    ),
+    "services.*.logging": _each("driver options"),
+    "services.*.networks.*": {
+        **_each("aliases driver_opts"),
+        **_each("ipv4_address ipv6_address", _warning(_NO_ADDRESS, _USE_NAME)),
+        **_each("link_local_ips mac_address", _refused(_NO_ADDRESS)),
+        "interface_name": _refused("a Swarm names the interfaces of its tasks"),
+        **_each("priority gw_priority", _ignored("an overlay network is never the default route")),
+    },
+    "services.*.ports.*": {
+        **_each("target published protocol mode name"),
+        "host_ip": _translated(
+            "only `0.0.0.0` and `::`; any other address is refused, because a Swarm publishes a "
+            "port on all addresses"
+        ),
+        "app_protocol": _ignored("it only describes the port"),
+    },
+    "services.*.secrets.*": _FILE_REFERENCE,
+    "services.*.ulimits.*": _each("soft hard"),
+    "services.*.volumes.*": {
+        **_each("target read_only bind volume tmpfs"),
+        "type": _translated("`volume`, `bind`, `tmpfs` and `cluster`; the others are refused"),
+        "source": _translated("see [bind mounts](#bind-mounts)"),
+        "consistency": _ignored("it is for macOS"),
+        "image": _refused("a Swarm cannot mount an image", "copy the files into the image"),
+    },
+    "services.*.volumes.*.bind": {
+        "propagation": _translated(),
+        "recursive": _translated("`enabled` and `disabled`; the others get a warning"),
+        "create_host_path": _ignored("a task does not start if its node lacks the path"),
+        "selinux": _ignored("the nodes' Engines do not use SELinux labels by default"),
+    },
+    "services.*.volumes.*.tmpfs": _each("size mode"),
+    "services.*.volumes.*.volume": _each("nocopy subpath labels"),
+    "networks.*": {
+        **_each("name external driver_opts ipam internal attachable labels"),
+        "driver": _translated(
+            "`bridge` becomes `overlay`; `host`, `none`, `macvlan` and `ipvlan` are refused"
+        ),
+        "enable_ipv4": _refused("overlay networks always have IPv4", default=True),
+        "enable_ipv6": _refused("a Swarm gives its tasks only IPv4 addresses"),
+    },
+    "networks.*.external": _each("name"),
+    "networks.*.ipam": _each("driver config options"),
+    "networks.*.ipam.config.*": {
+        **_each("subnet ip_range gateway"),
+        "aux_addresses": _refused("a Swarm cannot reserve addresses", "use ip_range"),
+    },
+    "volumes.*": _each("name external driver driver_opts labels"),
+    "volumes.*.external": _each("name"),
+    "configs.*": {**_FILE, "content": _translated()},
+    "configs.*.external": _each("name"),
+    "secrets.*": {**_FILE, **_each("driver driver_opts"), "content": _translated()},
+    "secrets.*.external": _each("name"),
+}
+
+#: Docker's client accepts any key in these mappings, so an unknown key there gets only a warning.
+_OPEN_MAPPINGS = (
+    *("services.*.configs.*", "services.*.secrets.*", "services.*.volumes.*.bind"),
+    *("services.*.volumes.*.tmpfs", "services.*.volumes.*.volume"),
+)
+
+
+def check_keys(entry: Entry, pattern: str = "") -> None:
+    """Report each key in an entry that is unknown or is not translated."""
+    if f"{pattern}.*" in KEYS:
+        for item in entry:
+            check_keys(item, f"{pattern}.*")
+    if pattern not in KEYS or not isinstance(entry.value, dict):
+        return
+    for child in entry:
+        rule = KEYS[pattern].get(child.key)
+        if rule is None:
+            _report_unknown(child, pattern)
+        elif rule.outcome is Outcome.TRANSLATED:
+            check_keys(child, f"{pattern}.{child.key}".lstrip("."))
+        elif _has_effect(child, rule):
+            _report(child, rule)
+
+
+def _has_effect(entry: Entry, rule: Rule) -> bool:
+    if rule.default is True:
+        return entry.value is False
+    if entry.key == "mem_swappiness":  # zero turns swapping off
+        return entry.is_set
+    return bool(entry.value) and entry.value != rule.default
+
+
+def _report(entry: Entry, rule: Rule) -> None:
+    if rule.outcome is Outcome.REFUSED:
+        is_in_list = any(isinstance(key, int) for key in entry.keys)  # `!reset` cannot reach it
+        message = f"{entry.label} cannot be deployed: {rule.text}"
+        entry.refuse(message, rule.fix, is_fixable=not is_in_list and entry.key != "provider")
+    elif rule.outcome is Outcome.WARNING:
+        entry.warn(f"{entry.label} has no effect: {rule.text}", rule.fix)
+    elif entry.is_written and entry.key != "version":
+        is_nested = len(entry.keys) > 3
+        entry.findings.ignored_keys.add(f"{entry.keys[2]}.{entry.key}" if is_nested else entry.key)
+
+
+def _report_unknown(entry: Entry, pattern: str) -> None:
+    hint = did_you_mean(entry.key, KEYS[pattern])
+    if entry.key in _SERVICE and pattern != "services.*":
+        hint = "it is a key of a service: check its indentation"
+    elif entry.key in KEYS["services.*.deploy"] and pattern == "services.*":
+        hint = "write it under deploy"
+    report = entry.warn if pattern in _OPEN_MAPPINGS else entry.refuse
+    report(f"{entry.label} is not a known key", hint or "remove it, or begin its name with x-")

@@ -1,0 +1,144 @@
+"""Bind mounts of paths on this computer, which the nodes do not have.
+
+A small file that is mounted read-only becomes a config or a secret. Anything else is refused.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import os
+import re
+import stat
+from pathlib import Path
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.read.project import Project
+from nodeagent.laptop.deploy.specs import FileKind, FileSpec
+from nodeagent.laptop.deploy.translate import files
+from nodeagent.laptop.deploy.translate.entries import Entry
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import STACK_LABEL
+
+MAX_FILE_BYTES = files.MAX_BYTES["secret"]  # also of a config, in the first Engines 20.10
+_MAX_STEM_LENGTH = 24
+_HOME = re.compile(r"~|\$\{?HOME\b")
+_FILE_NAME = re.compile(r".*\.(?!d$)[A-Za-z][A-Za-z0-9]{0,9}|[A-Z][a-z]+file")
+_FILE_SUFFIX = re.compile(
+    r".*\.(cfg|cnf|conf|config|crt|css|db|env|hcl|html|ini|js|json|key|log|pem|php|png|properties"
+    r"|py|sh|sock|sql|sqlite3?|toml|txt|xml|ya?ml)|[A-Z][a-z]+file"
+)
+DATA_FILE = re.compile(r".*\.(db|sqlite3?|rdb|log)|acme\.json")  # its program has to write to it
+
+
+class Kind(enum.Enum):
+    DIRECTORY = enum.auto()  # or missing, in which case Compose would create a directory
+    SMALL_FILE = enum.auto()
+    MISSING_FILE = enum.auto()
+    OTHER = enum.auto()  # empty, too large, or a socket, for instance
+
+
+@frozen_dataclass
+class LocalPath:
+    """The source of a bind mount."""
+
+    path: Path
+    portable: str  # such as `./data` or `~/data`: the same wherever the project is checked out
+    kind: Kind
+
+    @property
+    def key(self) -> str:
+        """A key for its volume or config.
+
+        It depends on nothing but the path, because a volume with another name would be empty.
+        """
+        words = "-".join(re.findall(r"[a-z0-9]+", self.portable.lower())) or "project"
+        digest = hashlib.sha256(os.fsencode(self.portable)).hexdigest()[:6]
+        return f"{words[-_MAX_STEM_LENGTH:].lstrip('-')}-{digest}"
+
+
+def is_local(mount: Entry) -> bool:
+    return (mount.keys[1], mount["target"].value) in mount.project.local_mounts
+
+
+def local_path(mount: Entry) -> LocalPath:
+    path = Path(os.path.normpath(mount["source"].value or "."))
+    return LocalPath(path, _portable(mount.project, path), kind_of(path, mount["target"].value))
+
+
+def kind_of(path: Path, target: str) -> Kind:
+    try:
+        status = path.stat()
+    except (OSError, ValueError):
+        # A directory may have a dot in its name too, but then its target rarely has one.
+        names = (path.name, os.path.basename(target))
+        is_file = all(map(_FILE_NAME.fullmatch, names)) and any(map(_FILE_SUFFIX.fullmatch, names))
+        return Kind.MISSING_FILE if is_file else Kind.DIRECTORY
+    if stat.S_ISDIR(status.st_mode):
+        return Kind.DIRECTORY
+    is_small = stat.S_ISREG(status.st_mode) and 0 < status.st_size <= MAX_FILE_BYTES
+    return Kind.SMALL_FILE if is_small else Kind.OTHER
+
+
+def as_file(mount: Entry) -> tuple[FileSpec, JsonObject] | None:
+    """Return the config or secret that replaces a mount, and the service's reference to it."""
+    local = local_path(mount)
+    if local.kind is not Kind.SMALL_FILE or not mount["read_only"]:
+        _refuse(mount, local)
+        return None
+    try:
+        content, mode = local.path.read_bytes(), local.path.stat().st_mode
+    except OSError as error:
+        mount.refuse(f"{local.portable} cannot be read: {error.strerror}")
+        return None
+    is_private = b"PRIVATE KEY-----" in content or not mode & stat.S_IROTH
+    kind: FileKind = "secret" if is_private else "config"
+    stack = mount.project.name
+    name = f"{stack[: files.MAX_NAME_LENGTH - len(local.key) - 1]}_{local.key}"
+    spec = {"Name": name, "Labels": {STACK_LABEL: stack}}
+    mount.findings.notes.append(f"The file {local.portable} is deployed as a {kind}.")
+    target_mode = 0o555 if mode & stat.S_IXUSR else files.DEFAULT_MODE
+    return (
+        FileSpec(kind, local.key, mount.place, name, spec, content, is_versioned=True),
+        files.reference(kind, name, mount["target"].value, target_mode),
+    )
+
+
+def _portable(project: Project, path: Path) -> str:
+    relative = os.path.relpath(path, project.paths[0].absolute().parent)
+    if relative.split("/")[0] != "..":
+        return f"./{relative}".removesuffix("/.")
+    for (service, target), written in project.local_mounts.items():
+        mounts = project.model["services"].get(service, {}).get("volumes", ())
+        sources = [Path(each.get("source", "")) for each in mounts if each.get("target") == target]
+        if path in sources and (found := _HOME.match(written)):
+            below = written[found.end() :].removeprefix("}")
+            if "$" not in below and below[:1] in ("", "/"):
+                return "~" + os.path.normpath(below or "/").rstrip("/")
+    return relative
+
+
+def _refuse(mount: Entry, local: LocalPath) -> None:
+    message = f"{local.portable} is a path on this computer, which the nodes do not have"
+    is_data = DATA_FILE.fullmatch(local.path.name) and not mount["read_only"]
+    if local.kind is Kind.DIRECTORY:
+        hint = (
+            f"copy its files into the image; or, for data, write `- {local.key}:"
+            f"{mount['target'].value}` here, and `volumes: {{{local.key}: {{}}}}` at the top level"
+        )
+        mount.refuse(message, hint, is_fixable=True)
+    elif is_data:
+        hint = "a volume cannot be one file: keep the file in a directory, and mount a volume there"
+        mount.refuse(message, hint)
+    elif local.kind is Kind.OTHER:
+        hint = (
+            "only a file that is not empty and is smaller than 500 KiB can become a config: "
+            "copy it into the image, or mount a volume at its directory"
+        )
+        mount.refuse(message, hint)
+    elif local.kind is Kind.SMALL_FILE:
+        hint = "mount it read-only, with `:ro`, and it is deployed as a config"
+        mount.refuse(message, hint, is_fixable=True)
+    else:
+        hint = "create the file and mount it read-only, with `:ro`; it is then deployed as a config"
+        mount.refuse(f"{local.portable} does not exist", hint, is_fixable=not mount["read_only"])

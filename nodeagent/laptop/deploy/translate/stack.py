@@ -1,0 +1,141 @@
+"""Translates a whole project, and reports everything that is wrong with it at once.
+
+The specs are those that `docker stack deploy` would send, so that a running stack does not restart.
+docs/compose-keys.md lists the differences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from nodeagent.core.errors import Problem, SpecError
+from nodeagent.laptop.deploy.read.project import Project
+from nodeagent.laptop.deploy.specs import IMAGE_LABEL, FileSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.translate import files, networks, scheduling
+from nodeagent.laptop.deploy.translate.container import container_spec
+from nodeagent.laptop.deploy.translate.dependencies import awaited_to_complete, dependencies
+from nodeagent.laptop.deploy.translate.entries import Entry, Findings, fields
+from nodeagent.laptop.deploy.translate.keys import check_keys
+from nodeagent.laptop.deploy.translate.mounts import file_system
+from nodeagent.machine.model import JsonObject
+from nodeagent.shared.volumes.mounts import SharedStorage
+
+_KEEPING_POLICIES = ("missing", "if_not_present", "never")
+
+
+def translate(project: Project) -> StackSpecs:
+    """Return the specs; raises SpecError with all problems that can be found without a cluster."""
+    specs, findings = examine(project)
+    problems = findings.problems
+    if findings.fixable:
+        count = len(set(findings.fixable.values()))
+        share = f"{count} of these problems" if count < len(problems) else "this"
+        message = f"an override file can fix {share}: add --print-fixes to print it"
+        problems = [*problems, Problem(str(project.paths[0]), None, "", message)]
+    if problems:
+        raise SpecError(tuple(problems))
+    return specs
+
+
+def examine(project: Project) -> tuple[StackSpecs, Findings]:
+    """Return the specs, which are incomplete if there are problems, and the findings."""
+    findings = Findings(list(project.problems))
+    root = Entry(project, findings, (), project.model)
+    check_keys(root)
+    if not root["services"] and not findings.problems:
+        hint = "select a profile with --profile" if project.inactive_services else ""
+        findings.problems.append(Problem(str(project.paths[0]), None, "", "has no services", hint))
+    services, local_files = _services(root["services"])
+    network_specs = networks.network_specs(root["services"])
+    file_specs = [*_declared_files(root, services), *local_files]
+    specs = StackSpecs(
+        name=project.name,
+        services=services,
+        networks=network_specs,
+        files=file_specs,
+        external_volumes=[each.scoped_name for each in root["volumes"] if each["external"]],
+        inactive_services=[f"{project.name}_{key}" for key in project.inactive_services],
+        notes=_notes(findings),
+        warnings=_in_order(findings.warnings),
+    )
+    if findings.problems:
+        # Only the cluster knows whether an external volume or a bind mount is local.
+        findings.problems += specs.two_writers(SharedStorage(tuple(specs.external_volumes), ("/",)))
+    findings.problems = _in_order(findings.problems)
+    return specs, findings
+
+
+def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
+    """Return the services, and the files that replace their bind mounts."""
+    stack = entries.project.name
+    edges = dependencies(entries)
+    awaited = awaited_to_complete(edges)
+    taken_ports: networks.TakenPorts = {}
+    services = []
+    local_files: dict[str, FileSpec] = {}
+    for entry in entries:
+        is_implied_job = entry.key in awaited and not scheduling.is_job(entry)
+        mounts, own_files = file_system(entry)
+        local_files |= {file.name: file for file in own_files}
+        spec = _service_spec(entry, container_spec(entry) | mounts, is_implied_job=is_implied_job)
+        spec["EndpointSpec"] = networks.endpoint_spec(entry, taken_ports)
+        service = ServiceSpec(
+            key=entry.key,
+            place=entry.place,
+            spec=spec,
+            depends_on={f"{stack}_{key}": how for key, how in edges[entry.key].items()},
+            is_implied_job=is_implied_job,
+            keeps_digest=entry["pull_policy"].value in _KEEPING_POLICIES,
+        )
+        services.append(service)
+    return services, list(local_files.values())
+
+
+def _service_spec(service: Entry, container: JsonObject, *, is_implied_job: bool) -> JsonObject:
+    name, deploy = f"{service.project.name}_{service.key}", service["deploy"]
+    service.check_dns_name(name)
+    if scheduling.is_job(service) and deploy["update_config"].is_set:
+        message = "a job cannot have an update_config"
+        deploy["update_config"].refuse(message, "remove it", is_fixable=True)
+    logging = service["logging"]
+    log_driver = fields(Name=logging["driver"].value, Options=logging["options"].value or None)
+    spec = fields(
+        Name=name,
+        Labels=deploy["labels"].stack_labels() | {IMAGE_LABEL: container.get("Image", "")},
+        Mode=scheduling.mode(service, is_implied_job=is_implied_job),
+        TaskTemplate=fields(
+            ContainerSpec=container,
+            Resources=scheduling.resources(service),
+            RestartPolicy=scheduling.restart_policy(service, is_implied_job=is_implied_job),
+            Placement=scheduling.placement(deploy["placement"]),
+            Networks=networks.attachments(service),
+            LogDriver=log_driver if logging.is_set else None,
+        ),
+    )
+    if is_implied_job:
+        return spec
+    return spec | fields(
+        UpdateConfig=scheduling.update_config(deploy["update_config"]),
+        RollbackConfig=scheduling.update_config(deploy["rollback_config"]),
+    )
+
+
+def _declared_files(root: Entry, services: Sequence[ServiceSpec]) -> list[FileSpec]:
+    specs: list[FileSpec] = []
+    templates = [each.service.template for each in services]
+    used = [file for each in templates for file in (*each.configs, *each.secrets)]
+    for kind in files.KINDS:
+        specs += files.file_specs(root, kind, {file.name for file in used if file.kind == kind})
+    return specs
+
+
+def _notes(findings: Findings) -> list[str]:
+    notes = list(dict.fromkeys(findings.notes))
+    if findings.ignored_keys:
+        keys = ", ".join(sorted(findings.ignored_keys))
+        notes.insert(0, f"Ignoring keys that have no effect in a Swarm: {keys}.")
+    return notes
+
+
+def _in_order(problems: Iterable[Problem]) -> list[Problem]:
+    return sorted(dict.fromkeys(problems), key=lambda problem: (problem.file, problem.line or 0))
