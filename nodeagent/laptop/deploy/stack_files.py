@@ -16,7 +16,7 @@ import yaml
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.file_limits import STACK_FILE
-from nodeagent.laptop.deploy.variables import (
+from nodeagent.laptop.deploy.read.variables import (
     VariableError,
     expand,
     read_bytes,

@@ -31,7 +31,7 @@ class Project:
     name: str
     paths: Sequence[Path]  # as they were typed
     #: As `docker-compose config --format json` prints it, with the services of active profiles.
-    #: Unknown keys are kept. A value that has a problem is left out.
+    #: Unknown keys are kept. A value that has a problem is left out, but is still in `places`.
     model: dict[str, Any] = field(repr=False)
     places: Mapping[KeyPath, Place] = field(repr=False)
     #: The content of each config and secret, by its section and key.
@@ -40,6 +40,10 @@ class Project:
     local_mounts: Mapping[tuple[str, str], str]
     inactive_services: Collection[str]  # the keys of services whose profiles are not selected
     problems: Sequence[Problem]
+    #: Values that are left out or may surprise, and that do not prevent a deployment.
+    warnings: Sequence[Problem] = ()
+    #: The name that 0.5.0 chose for these files, if it differs. It ignored COMPOSE_PROJECT_NAME.
+    former_name: str | None = None
 
     def place(self, *keys: str | int) -> Place:
         """Return where a value was last set, or else where its nearest parent was."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.core.errors import Problem
-from nodeagent.laptop.deploy.variables import VariableError, expand, read_env_file
+from nodeagent.laptop.deploy.read.variables import VariableError, expand, read_env_file
 
 VARIABLES = {"A": "a$B", "EMPTY": ""}
 

@@ -1,0 +1,258 @@
+"""Reads a stack's Compose files into a `Project`. It writes nothing, and runs no program."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from nodeagent.core.errors import Problem, UsageError
+from nodeagent.core.file_limits import MAX_BYTES
+from nodeagent.laptop.deploy.read import defaults
+from nodeagent.laptop.deploy.read.contents import read_content, with_env_files
+from nodeagent.laptop.deploy.read.merge import unique_items
+from nodeagent.laptop.deploy.read.nodes import Node, Scope
+from nodeagent.laptop.deploy.read.project import KeyPath, Place, Project
+from nodeagent.laptop.deploy.read.sources import Sources
+from nodeagent.spec import document
+
+MAX_PROJECT_VALUES = 500_000  # in all files, with every alias, include and `extends` written out
+NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
+
+_STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+#: 0.5.0 did not read these keys of a service, so their problems are only warnings.
+_LENIENT_KEYS = (
+    *("build", "container_name", "depends_on", "develop", "expose", "platform", "pull_policy"),
+    "restart",
+)
+_ZERO_KEYS = re.compile(r"mem\w*|\w*size|delay|monitor")  # sizes and durations, which are texts
+
+
+def read_project(
+    paths: Sequence[Path],
+    environment: Mapping[str, str],
+    *,
+    name: str | None = None,
+    profiles: Sequence[str] = (),
+    env_files: Sequence[Path] = (),
+) -> Project:
+    """Return the merged files with all their problems. `env_files` replace `.env`.
+
+    Raises SpecError if one of the given files cannot be read or parsed, or if the files exceed a
+    limit. Raises UsageError if the stack's name is invalid.
+    """
+    sources = Sources()
+    directory = paths[0].parent
+    env_file = env_files[-1] if env_files else directory / ".env"
+    if not env_files and os.path.isfile(env_file):
+        env_files = [env_file]
+    variables = sources.read_env_files(env_files, dict(environment))
+    scope = Scope(
+        directory, variables, env_file, document.ValueCounter(MAX_PROJECT_VALUES, MAX_BYTES)
+    )
+    profiles = profiles or [
+        each.strip() for each in variables.get("COMPOSE_PROFILES", "").split(",")
+    ]
+    try:
+        name, former_name = _stack_names(sources, paths, scope, name)
+        tree = sources.combine(paths, replace(scope, fallbacks={NAME_VARIABLE: name}))
+        output = _Output(problems=sources.problems)
+        model = output.write_project(tree, profiles, {NAME_VARIABLE: name, **variables})
+    except document.LimitError as error:
+        raise error.in_file(str(paths[0])) from None
+    model["name"] = name
+    defaults.fill_in(model, os.path.abspath(directory), variables)
+    _add_missing_places(model, (), output.places, Place(str(paths[0])))
+    return Project(
+        name=name,
+        paths=paths,
+        model=model,
+        places=output.places,
+        contents=output.contents,
+        local_mounts=output.local_mounts,
+        inactive_services=output.inactive_services,
+        problems=_sorted(output.problems),
+        warnings=_sorted(output.warnings),
+        former_name=former_name,
+    )
+
+
+# -- The stack's name
+
+
+def _stack_names(
+    sources: Sources, paths: Sequence[Path], scope: Scope, given: str | None
+) -> tuple[str, str | None]:
+    """Return the stack's name, and the name that 0.5.0 chose if that is another."""
+    if given is not None:
+        return _checked_name(given), None
+    roots = [root for path in paths for root in sources.documents(path, scope)]
+    written = [root.value["name"] for root in roots if "name" in (root.value or ())]
+    directory = os.path.basename(os.path.realpath(scope.directory))
+    default = re.sub(r"[^a-z0-9_-]", "", directory.lower()).lstrip("_-")
+    if written and written[-1].problems:
+        return default, None  # the problem prevents a deployment
+    texts = [node.text for node in written if not node.is_left_out]
+    former = texts[-1] if texts and texts[-1] else default
+    name = scope.variables.get(NAME_VARIABLE, "")
+    if not _STACK_NAME.fullmatch(name):
+        name = _checked_name(next((each for each in reversed(texts) if each), default))
+    return name, former if former != name and _STACK_NAME.fullmatch(former) else None
+
+
+def _checked_name(name: str) -> str:
+    if not _STACK_NAME.fullmatch(name):
+        raise UsageError(
+            f"{name!r} cannot be the name of a stack: add --name STACK, with only letters, digits, "
+            "- and _"
+        )
+    return name
+
+
+# -- From the tree to plain data
+
+
+@dataclass
+class _Output:
+    """Collects the parts of a `Project` while the merged tree is written as plain data."""
+
+    problems: list[Problem] = field(default_factory=list)
+    warnings: list[Problem] = field(default_factory=list)
+    places: dict[KeyPath, Place] = field(default_factory=dict)
+    contents: dict[tuple[str, str], bytes] = field(default_factory=dict)
+    local_mounts: dict[tuple[str, str], str] = field(default_factory=dict)
+    inactive_services: list[str] = field(default_factory=list)
+
+    def write_project(
+        self, tree: Node, profiles: Collection[str], variables: Mapping[str, str]
+    ) -> dict[str, Any]:
+        services: dict[str, Node] = tree.get("services", {})
+        self.inactive_services = [
+            key for key in services if not _is_active(services[key], profiles)
+        ]
+        inactive = set(self.inactive_services)
+        active = {key: services[key] for key in services if key not in inactive}
+        needless = _used_by([services[key] for key in inactive]) - _used_by(active.values())
+        entries = {key: node for key, node in tree.value.items() if key != "version"}
+        if services:
+            folded = {key: with_env_files(active[key], variables) for key in active}
+            entries["services"] = entries["services"].with_value(folded)
+        for section in defaults.SECTIONS:
+            if node := tree.child(section):
+                entries[section] = self._read_resources(node, section, needless)
+        for key, service in active.items():
+            self._find_local_mounts(key, service)
+        model: dict[str, Any] = self._write(tree.with_value(entries), ())
+        if not model.get("services") and not self.problems:
+            hint = "select a profile with --profile" if inactive else "begin with `services:`"
+            message = "has no active services" if inactive else "has no services"
+            self.problems.append(Problem(tree.place.file, None, "", message, hint))
+        return model
+
+    def _read_resources(self, node: Node, section: str, needless: set[tuple[str, str]]) -> Node:
+        """Read the contents of a section. A faulty entry of only inactive services is dropped."""
+        entries = {}
+        for key, entry in node.value.items():
+            problems: list[Problem] = []
+            content = read_content(entry, problems) if section in ("configs", "secrets") else None
+            is_faulty = problems or any(inner.problems for inner in entry.walk())
+            if is_faulty and (section, key) in needless:
+                continue
+            entries[key] = entry
+            self.problems += _with_subject(problems, (section, key))
+            if content is not None:
+                self.contents[section, key] = content
+        return node.with_value(entries)
+
+    def _find_local_mounts(self, key: str, service: Node) -> None:
+        mounts = service.child("volumes")
+        for mount in unique_items(mounts) if mounts else ():
+            source = mount.child("source")
+            if (
+                mount.get("type") == "bind"
+                and mount.get("target")
+                and source
+                and source.value
+                and source.written
+            ):
+                self.local_mounts[key, mount.get("target")] = source.written
+
+    def _write(self, node: Node, keys: KeyPath) -> Any:
+        """Return a node as plain data, and record the places and problems of the nodes in it."""
+        if isinstance(node.value, list):
+            items: list[Any] = []
+            for item in unique_items(node):
+                self._report(item, keys)
+                if not item.is_left_out:
+                    self.places[(*keys, len(items))] = item.place
+                    items.append(self._write(item, (*keys, len(items))))
+            return items
+        if not isinstance(node.value, dict):
+            return node.value
+        entries = {}
+        for key, inner in node.value.items():
+            path = (*keys, key)
+            self._report(inner, path)
+            if inner.problems or not inner.is_left_out:
+                self.places[path] = inner.place
+            if inner.is_left_out:
+                continue
+            value = self._write(inner, path)
+            if key not in node.optional_keys or inner.optional_keys or not _is_empty(key, value):
+                entries[key] = value
+        return entries
+
+    def _report(self, node: Node, keys: KeyPath) -> None:
+        if not node.problems and not node.warnings:
+            return
+        self.warnings += _with_subject(node.warnings, keys)
+        problems = _with_subject(node.problems, keys)
+        if keys[0] == "services" and keys[2:] and keys[2] in _LENIENT_KEYS:
+            self.warnings += [
+                each._replace(message=f"ignored: {each.message}") for each in problems
+            ]
+        else:
+            self.problems += problems
+
+
+def _is_active(service: Node, profiles: Collection[str]) -> bool:
+    """A service whose profiles cannot be read is active, so that its problem is reported."""
+    own = service.get("profiles")
+    return not own or "*" in profiles or any(it.problems or it.value in profiles for it in own)
+
+
+def _used_by(services: Collection[Node]) -> set[tuple[str, str]]:
+    """Return the networks, volumes, configs and secrets of services, by section and key."""
+    used = set()
+    for service in services:
+        used |= {("networks", key) for key in service.get("networks") or ["default"]}
+        for section in ("volumes", "configs", "secrets"):
+            used |= {(section, item.get("source")) for item in service.get(section, ())}
+    return used
+
+
+def _is_empty(key: str, value: Any) -> bool:
+    return not value or (value in ("0", "0s") and _ZERO_KEYS.fullmatch(key) is not None)
+
+
+def _with_subject(problems: Sequence[Problem], keys: KeyPath) -> list[Problem]:
+    is_service = keys[0] == "services" and len(keys) > 1
+    subject = f"service {keys[1]}" if is_service else ".".join(map(str, keys[:2]))
+    return [each._replace(path=each.path or subject) for each in problems]
+
+
+def _add_missing_places(
+    value: Any, keys: KeyPath, places: dict[KeyPath, Place], parent: Place
+) -> None:
+    """Give each default the place of its parent."""
+    if isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            place = places.setdefault((*keys, key), parent)
+            _add_missing_places(inner, (*keys, key), places, place)
+
+
+def _sorted(problems: Sequence[Problem]) -> list[Problem]:
+    return sorted(dict.fromkeys(problems), key=lambda each: (each.file, each.line or 0))
