@@ -65,7 +65,6 @@ def read_project(
         raise error.in_file(str(paths[0])) from None
     model["name"] = name
     defaults.fill_in(model, os.path.abspath(directory), variables)
-    _add_missing_places(model, (), output.places, Place(str(paths[0])))
     return Project(
         name=name,
         paths=paths,
@@ -163,7 +162,7 @@ class _Output:
                 continue
             entries[key] = entry
             self.problems += _with_subject(problems, (section, key))
-            if content is not None:
+            if content is not None and (section, key) not in needless:
                 self.contents[section, key] = content
         return node.with_value(entries)
 
@@ -242,16 +241,6 @@ def _with_subject(problems: Sequence[Problem], keys: KeyPath) -> list[Problem]:
     is_service = keys[0] == "services" and len(keys) > 1
     subject = f"service {keys[1]}" if is_service else ".".join(map(str, keys[:2]))
     return [each._replace(path=each.path or subject) for each in problems]
-
-
-def _add_missing_places(
-    value: Any, keys: KeyPath, places: dict[KeyPath, Place], parent: Place
-) -> None:
-    """Give each default the place of its parent."""
-    if isinstance(value, dict | list):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            place = places.setdefault((*keys, key), parent)
-            _add_missing_places(inner, (*keys, key), places, place)
 
 
 def _sorted(problems: Sequence[Problem]) -> list[Problem]:

@@ -33,8 +33,10 @@ class Project:
     #: As `docker-compose config --format json` prints it, with the services of active profiles.
     #: Unknown keys are kept. A value that has a problem is left out, but is still in `places`.
     model: dict[str, Any] = field(repr=False)
+    #: Only of what a file sets, so that a default can be told from the same value in a file.
     places: Mapping[KeyPath, Place] = field(repr=False)
-    #: The content of each config and secret, by its section and key.
+    #: The content of each config and secret, by its section and key, unless only inactive
+    #: services use it.
     contents: Mapping[tuple[str, str], bytes] = field(repr=False)
     #: The bind mounts of paths on this computer, by service and target: the path as it was written.
     local_mounts: Mapping[tuple[str, str], str]

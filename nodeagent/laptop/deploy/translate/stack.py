@@ -39,12 +39,9 @@ def translate(project: Project) -> StackSpecs:
 
 def examine(project: Project) -> tuple[StackSpecs, Findings]:
     """Return the specs, which are incomplete if there are problems, and the findings."""
-    findings = Findings(list(project.problems))
+    findings = Findings(problems=list(project.problems), warnings=list(project.warnings))
     root = Entry(project, findings, (), project.model)
     check_keys(root)
-    if not root["services"] and not findings.problems:
-        hint = "select a profile with --profile" if project.inactive_services else ""
-        findings.problems.append(Problem(str(project.paths[0]), None, "", "has no services", hint))
     services, local_files = _services(root["services"])
     network_specs = networks.network_specs(root["services"])
     file_specs = [*_declared_files(root, services), *local_files]
