@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
+from nodeagent.core.errors import Exit, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.deploy.specs import StackSpecs
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 TIMEOUT_S = 600.0
 
@@ -19,7 +26,7 @@ def add_to(commands: Any) -> None:
     parser = add_command(commands, "deploy", run, example="nodeagent deploy demo stack.yaml")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser)
-    about = "a stack file; several files are merged as Docker merges them"
+    about = "a Compose file; several files are merged as Compose merges them"
     parser.add_argument("files", type=Path, nargs="+", metavar="FILE", help=about)
     about = (
         "the stack's name (default: `name` in the file, or else the name of the file's directory)"
@@ -30,25 +37,81 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
     about = "remove the stack's services that are no longer in the file, before others start"
     parser.add_argument("--prune", action="store_true", help=about)
+    about = "also deploy the services of this profile; can be repeated"
+    parser.add_argument("--profile", action="append", default=[], metavar="NAME", help=about)
+    about = "read variables from this file instead of .env; can be repeated"
+    parser.add_argument(
+        "--env-file", type=Path, action="append", default=[], metavar="FILE", help=about
+    )
+    parser.add_argument("--json", action="store_true", help="with --plan: print JSON")
+    about = "print an override file that replaces what a Swarm cannot do, such as mounting ./data"
+    parser.add_argument("--print-fixes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from nodeagent.commands.diagnose import explain_service
-    from nodeagent.laptop.deploy import deploy
-    from nodeagent.laptop.deploy.stack import read_stack
-    from nodeagent.laptop.deploy.stack_files import StackFiles
-    from nodeagent.machine.docker.cli import DockerCli
+    from nodeagent.laptop.deploy.read.files import read_project
+    from nodeagent.laptop.deploy.translate.fixes import override_file
+    from nodeagent.laptop.deploy.translate.stack import translate
 
-    cluster, docker = open_cluster(arguments.directory), DockerCli()
-    command = ["nodeagent", "deploy", *map(str, (arguments.directory, *arguments.files))]
-    if arguments.name is not None:
-        command += ["--name", arguments.name]
-    request = deploy.DeployRequest(
-        stack=read_stack(StackFiles(arguments.files, os.environ), arguments.name, docker),
-        command=command,
-        is_plan=arguments.plan,
+    if arguments.json and (arguments.print_fixes or not arguments.plan):
+        raise UsageError("--json prints the plan: use it with --plan, and without --print-fixes")
+    project = read_project(
+        arguments.files,
+        os.environ,
+        name=arguments.name,
+        profiles=arguments.profile,
+        env_files=arguments.env_file,
+    )
+    if arguments.print_fixes:
+        print(override_file(project), end="")
+    else:
+        cluster = open_cluster(arguments.directory)
+        _deploy(cluster, translate(project), project.former_name or "", arguments)
+    return Exit.OK
+
+
+def _deploy(
+    cluster: RemoteCluster, stack: StackSpecs, former_name: str, arguments: argparse.Namespace
+) -> None:
+    from nodeagent.commands.diagnose import explain_service
+    from nodeagent.commands.messages import say_on_stderr
+    from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+    from nodeagent.laptop.deploy.images import registry_of
+    from nodeagent.laptop.deploy.plan_output import plan_json
+    from nodeagent.laptop.deploy.target import DeployTarget
+    from nodeagent.laptop.services import find_manager
+    from nodeagent.machine.docker.logins import read_logins
+
+    if arguments.json:
+        cluster = replace(cluster, say=say_on_stderr)
+    registries = {registry_of(each.service.template.image) for each in stack.services}
+    request = DeployRequest(
+        stack=stack,
+        command=_as_typed(arguments),
         is_pruning=arguments.prune,
         timeout_s=arguments.timeout,
         explain=partial(explain_service, cluster),
+        logins=read_logins(registries, cluster.say),
+        former_name=former_name,
     )
-    return deploy.run(cluster, docker, request)
+    server, swarm = find_manager(cluster)
+    target = DeployTarget(cluster, server)
+    deployment = Deployment(request, target, cluster.directory, cluster.clock, cluster.say)
+    if arguments.json:
+        print(json.dumps(plan_json(deployment.plan(swarm)), indent=2))
+    elif arguments.plan:
+        deployment.preview(swarm)
+    else:
+        deployment.run(swarm)
+
+
+def _as_typed(arguments: argparse.Namespace) -> list[str]:
+    """Return the command with the options that decide what the stack is."""
+    command = ["nodeagent", "deploy", *map(str, (arguments.directory, *arguments.files))]
+    if arguments.name is not None:
+        command += ["--name", arguments.name]
+    for profile in arguments.profile:
+        command += ["--profile", profile]
+    for path in arguments.env_file:
+        command += ["--env-file", str(path)]
+    return command

@@ -1,4 +1,4 @@
-"""`deploy`: checks a stack, deploys it with Docker's client, and waits for the result.
+"""`deploy`: takes a stack's specs through the stages observe, plan, apply and follow.
 
 It keeps no state of its own. Everything that a later run needs is in the Swarm: labels, constraints
 and names. It plans under the lock, so that no other command changes what it has checked.
@@ -7,67 +7,53 @@ and names. It plans under the lock, so that no other command changes what it has
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import field, replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, Problem, RefusedError, SpecError
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
-from nodeagent.laptop.deploy import versions
-from nodeagent.laptop.deploy.placement import Refusal
-from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout, stalled_services
-from nodeagent.laptop.deploy.stack import Stack
+from nodeagent.laptop.deploy.apply import Applier
+from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
+from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
+from nodeagent.laptop.deploy.plan_output import plan_lines
+from nodeagent.laptop.deploy.refusal import refusal_error
+from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
-from nodeagent.laptop.deploy.versions import Version
-from nodeagent.laptop.deploy.volume_plan import VolumePlan, VolumePlanner
+from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
-from nodeagent.laptop.services import find_manager
-from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine import polling
-from nodeagent.machine.docker.cli import DockerCli, DockerRefuses
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import service_state
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import problems, writers
-from nodeagent.shared.volumes.judge import Change, judge_volumes
+from nodeagent.shared.volumes.judge import judge_volumes
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import Claim, DataLock
-from nodeagent.shared.volumes.mounts import has_data, is_concurrent, local_mounts
+from nodeagent.shared.volumes.mounts import is_concurrent, local_mounts
 
-MAX_ATTEMPTS = 3  # the Swarm rejects an update if the service has changed since it was read
 POLL_S = 1.0
 
 
 @frozen_dataclass
 class DeployRequest:
-    stack: Stack
+    stack: StackSpecs
     command: Sequence[str]  # as it was typed, without --plan and --prune
-    is_plan: bool
     is_pruning: bool
     timeout_s: float  # applies separately to the lock, to tasks that stop, and to the services
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
-
-
-class _TimedOut(RefusedError):
-    exit_code = Exit.WAITING
-
-
-def run(cluster: RemoteCluster, docker: DockerCli, request: DeployRequest) -> int:
-    """Return Exit.OK when all services are up; raises SpecError, RefusedError and HostError."""
-    server, listing = find_manager(cluster)
-    target = DeployTarget(cluster, server, docker)
-    return Deployment(request, target, cluster.directory, cluster.clock, cluster.say).run(listing)
+    logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # by the registry
+    former_name: str = ""  # that the stack has if COMPOSE_PROJECT_NAME is ignored, as in 0.5.0
 
 
 @frozen_dataclass
 class Deployment:
-    """One run of the command."""
+    """One run of the command. Its methods raise SpecError, RefusedError and HostError."""
 
     request: DeployRequest
     target: DeployTarget
@@ -75,27 +61,37 @@ class Deployment:
     clock: Clock
     say: Callable[[str], None]
 
-    def run(self, swarm: SwarmListing) -> int:
-        if self.request.is_plan:
-            self._preview(self._observe(swarm))
-            return Exit.OK
+    def plan(self, swarm: SwarmListing) -> Plan:
+        """Return the plan, without the lock and without changing anything."""
+        return self._plan(self._observe(swarm))
+
+    def preview(self, swarm: SwarmListing) -> None:
+        plan = self.plan(swarm)
+        self._print(plan)
+        ending = [service.name for service in (*plan.volumes.removed, *plan.volumes.stopped)]
+        self._say_conflicts(plan.seen.locations, ending)
+        self.say("Nothing was changed. To deploy, leave out --plan.")
+
+    def run(self, swarm: SwarmListing) -> None:
+        """Return when all services are up."""
         while True:
             with self._locked(swarm) as confirm_lock:
-                planner = self._observe(self.target.read_swarm()[0])
+                seen = self._observe(self.target.read_swarm()[0])
+                planner = self._planner(seen)
                 # The agents continue a move or a restore whose command was interrupted.
                 running = list(filter(_ends_by_itself, planner.restores))
                 if not running:
-                    self._deploy(planner, confirm_lock)
-                    return Exit.OK
+                    self._deploy(self._plan(seen), confirm_lock)
+                    return
             self._wait_for_restores(planner, running[0])
 
     @property
-    def _stack(self) -> Stack:
+    def _stack(self) -> StackSpecs:
         return self.request.stack
 
     @property
     def _services(self) -> list[SwarmService]:
-        return list(self._stack.services.values())
+        return [each.service for each in self._stack.services]
 
     @property
     def _keys(self) -> KvKeys:
@@ -109,7 +105,7 @@ class Deployment:
 
         A stack without data can be deployed while Consul is down, since that may be the fix.
         """
-        is_needed = self._has_data(swarm)
+        is_needed = involves_data(self._stack, swarm)
         consul = self.target.consul(is_patient=is_needed)
         lock = DataLock(consul, self._keys, self.clock, self._claim(swarm))
         confirm: Callable[[], None] = lock.confirm if is_needed else lambda: None
@@ -136,31 +132,8 @@ class Deployment:
         name, owner = self._stack.name, describe_user(self.clock.now())
         return Claim(f"deploy {name}", owner, (name,), tuple(sorted(volumes)))
 
-    def _has_data(self, swarm: SwarmListing) -> bool:
-        present = [service for service in swarm.services if service.stack == self._stack.name]
-        return any(map(has_data, (*self._services, *present)))
-
-    def _observe(self, swarm: SwarmListing) -> VolumePlanner:
-        target, request = self.target, self.request
-        locations = Locations(swarm, self._keys, {})
-        if self._has_data(swarm):
-            locations = target.read_records(locations)
-            locations = target.ask_nodes(locations, self._nodes_with_data(locations))
-        return VolumePlanner(
-            self._stack.name,
-            self._services,
-            locations,
-            self.directory,
-            request.command,
-            request.is_pruning,
-            target.unlisted(swarm.nodes),
-        )
-
-    def _nodes_with_data(self, locations: Locations) -> Sequence[SwarmNode]:
-        """Return the nodes that have the stack's volumes; all of them if one has no record."""
-        mounts = [each for service in self._services for each in local_mounts(service)]
-        homes = [locations.nodes_of(mount.source.rstrip("/")) for mount in mounts]
-        return [node for nodes in homes for node in nodes] if all(homes) else locations.swarm.nodes
+    def _observe(self, swarm: SwarmListing) -> Observation:
+        return observe(self._stack, swarm, self.target, self._keys, self.request.logins)
 
     def _wait_for_restores(self, planner: VolumePlanner, first: VolumeRestore) -> None:
         """Return when none is running any more; raises RefusedError after the timeout."""
@@ -171,51 +144,41 @@ class Deployment:
             planner = replace(planner, locations=self.target.read_records(planner.locations))
             if not any(map(_ends_by_itself, planner.restores)):
                 return
-        raise self._refusal_error(planner.plan().refusals)
+        raise refusal_error(self._stack.name, volume_refusals(self._stack, planner.plan()))
 
     # -- Planning
 
-    def _preview(self, planner: VolumePlanner) -> None:
-        plan, _, _ = self._plan(planner)
-        present = planner.locations.swarm.by_name
-        for service in self._services:
-            action = "update" if service.name in present else "create"
-            self.say(one_line(f"{service.name}: {action}, with the image {service.template.image}"))
-        ending = [service.name for service in (*plan.removed, *plan.stopped)]
-        self._say_conflicts(planner.locations, ending)
-        self.say("Nothing was changed. To deploy, leave out --plan.")
+    def _planner(self, seen: Observation) -> VolumePlanner:
+        return VolumePlanner(
+            self._stack.name,
+            self._services,
+            seen.locations,
+            self.directory,
+            self.request.command,
+            self.request.is_pruning,
+            seen.unlisted,
+            self._stack.inactive_services,
+        )
 
-    def _plan(self, planner: VolumePlanner) -> tuple[VolumePlan, list[Version], list[Version]]:
-        """Print and return the plan, with the wanted and the existing configs and secrets."""
-        stack, plan = self._stack, planner.plan()
-        if errors := list(stack.two_writers(planner.locations.shared)):
-            raise SpecError((*errors, *map(self._as_problem, plan.refusals)))
-        if plan.refusals:
-            raise self._refusal_error(plan.refusals)
-        stored = self.target.read_stored_files()
-        wanted, existing = versions.name_versions(stack, stored), stored.versions_of(stack.name)
-        if stack.files.dropped:
-            keys = ", ".join(sorted(stack.files.dropped))
-            self.say(f"Ignoring keys that have no effect in a Swarm: {keys}.")
-        for line in _describe_volumes(plan, planner.locations):
-            self.say(one_line(line))
-        for kind, name in wanted:
-            if (kind, name) not in existing:
-                self.say(f"The {kind} {name} is new.")
-        if planner.left_over and not plan.removed:
-            names = ", ".join(service.name for service in planner.left_over)
-            self.say(one_line(f"Not in the file, and not removed without --prune: {names}."))
-        return plan, wanted, existing
+    def _plan(self, seen: Observation) -> Plan:
+        self._refuse_other_name(seen.swarm)
+        return make_plan(self._stack, seen, self._planner(seen))
 
-    def _as_problem(self, refusal: Refusal) -> Problem:
-        return self._stack.problem(refusal.service, refusal.message, "")
+    def _refuse_other_name(self, swarm: SwarmListing) -> None:
+        """Under another name, the stack would start with empty volumes."""
+        name, former = self._stack.name, self.request.former_name
+        stacks = {service.stack for service in swarm.services}
+        if former and former in stacks and name not in stacks:
+            command = shlex.join(self.request.command)
+            raise RefusedError(
+                f"COMPOSE_PROJECT_NAME names the stack {name}, but these files may be those of the "
+                f"running stack {former}.\nTo update that stack:\n  {command} --name {former}\n"
+                f"To create another stack, with its own volumes:\n  {command} --name {name}"
+            )
 
-    def _refusal_error(self, refusals: Sequence[Refusal]) -> RefusedError:
-        lines = [f"stack {self._stack.name} was not changed:"]
-        for refusal in refusals:
-            lines.append(one_line(f"{self._as_problem(refusal)}."))
-            lines += map(one_line, refusal.advice)
-        return RefusedError("\n".join(lines))
+    def _print(self, plan: Plan) -> None:
+        for line in plan_lines(plan):
+            self.say(line)
 
     def _say_conflicts(self, locations: Locations, ending: Sequence[str] = ()) -> None:
         """Report the stack's services that already write to a volume together with another."""
@@ -229,157 +192,25 @@ class Deployment:
 
     # -- Deploying
 
-    def _deploy(self, planner: VolumePlanner, confirm_lock: Callable[[], None]) -> None:
-        stack, before = self._stack, planner.locations.swarm
-        plan, wanted, existing = self._plan(planner)
-        confirm_lock()
-        self._record_volumes(plan, planner.locations)
-        self._stop_services(plan)
-        if self._wait_until_stopped(plan, planner.locations):
-            confirm_lock()
-        for service in self._services:
-            stack.add_to_spec(service, plan.additions[service.name])
-        self._send_stack()
-        self._replace_stalled_tasks(before)
-        after = self._wait_until_up(before)
-        used = versions.used_versions(after.services)
-        self._remove([each for each in existing if each not in used and each not in wanted])
-        self._say_conflicts(replace(planner.locations, swarm=after))
-        for warning in plan.warnings:  # again, since the progress has filled the screen
+    def _deploy(self, plan: Plan, confirm_lock: Callable[[], None]) -> None:
+        self._print(plan)
+        after = Applier(
+            plan,
+            self.target,
+            self.directory,
+            self.clock,
+            self.say,
+            confirm_lock,
+            self.request.timeout_s,
+            self.request.explain,
+        ).run()
+        self._say_conflicts(replace(plan.seen.locations, swarm=after))
+        for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
             self.say(one_line(warning))
-        self.say(Done(f"Stack {stack.name} is up."))
-
-    def _record_volumes(self, plan: VolumePlan, locations: Locations) -> None:
-        """Record the volumes' nodes. A record is removed only if no node has its volume."""
-        commands = []
-        for volume, node in plan.records.items():
-            former = [each for each in locations.nodes_of(volume) if each != node]
-            commands += [problems.label_command("rm", [volume], each) for each in former]
-            commands.append(problems.label_command("add", [volume], node))
-        if commands:
-            self.target.run(" && ".join(commands))
-
-    def _stop_services(self, plan: VolumePlan) -> None:
-        """The deployment scales a stopped service up again, or creates it if it is global."""
-        for service in plan.stopped:
-            if service.is_replicated:
-                self.target.run_docker("service", "scale", "--detach", f"{service.name}=0")
-            else:
-                self.target.run_docker("service", "rm", service.id)
-        if plan.removed:
-            self.target.run_docker("service", "rm", *(service.id for service in plan.removed))
-
-    def _wait_until_stopped(self, plan: VolumePlan, locations: Locations) -> bool:
-        """Wait until no earlier task writes to a volume that gets a new writer.
-
-        Return whether there was one. It may also be from `docker stack rm`, which does not wait.
-        """
-        change, timeout_s, has_waited = Change(self._services), self.request.timeout_s, False
-        for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=timeout_s):
-            if plan.removed or plan.stopped or has_waited:
-                locations = replace(locations, swarm=self.target.read_swarm()[0])
-            facts = judge_volumes(locations, change)
-            volumes = [facts[name] for name in plan.taken_over if name in facts]
-            left = [(each, task) for each in volumes for task in each.stopping]
-            if not left:
-                return has_waited
-            volume, task = left[0]
-            if not has_waited:
-                self.say(
-                    one_line(f"Waiting for the container that writes to {volume.name} to stop.")
-                )
-            has_waited = True
-        node = next(each.name for each in locations.swarm.nodes if each.id == task.node_id)
-        stop = self.directory.command("ssh", node, "--", "docker", "stop", task.container_id[:12])
-        title = f"a container on {node} still writes to {volume.name} after {timeout_s:g} s"
-        raise _TimedOut(f"{one_line(title)}. Stop it, and deploy again:\n  {one_line(stop)}")
-
-    def _send_stack(self) -> None:
-        self.say(f"Deploying stack {self._stack.name} through {self.target.server.name}.")
-        for attempt in range(1, MAX_ATTEMPTS + 1):
-            try:
-                warnings = self.target.deploy_stack(self._stack)
-                break
-            except DockerRefuses as error:
-                if "out of sequence" in error.cause and attempt < MAX_ATTEMPTS:
-                    continue
-                advice = "Some services may have been updated. Fix the cause, and deploy again."
-                if "only updates to Labels are allowed" in error.cause:
-                    advice = "It has its own `name`, so it cannot change: remove that key."
-                raise RefusedError(f"{one_line(str(error))}\n{advice}") from error
-        # The client wraps its warnings, and repeats them for each service.
-        for warning in dict.fromkeys(" ".join(each.split()) for each in warnings.split("\n\n")):
-            if warning:
-                self.say(one_line(f"Docker: {warning}"))
-
-    def _replace_stalled_tasks(self, before: SwarmListing) -> None:
-        if not any(task.state == "pending" for task in before.tasks):
-            return
-        after, _ = self.target.read_swarm()
-        own = {service.name for service in self._services}
-        for name in own.intersection(stalled_services(before, after)):
-            self.target.run_docker("service", "update", "--detach", "--force", "--", name)
-
-    def _remove(self, unused: Sequence[Version]) -> None:
-        """Remove unused configs and secrets. The Swarm refuses if one is now in use again."""
-        for kind, name in unused:
-            try:
-                self.target.run_docker(kind, "rm", "--", name)
-                self.say(one_line(f"Removed the unused {kind} {name}."))
-            except HostError as error:
-                self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))
-
-    # -- Waiting for the result
-
-    def _wait_until_up(self, before: SwarmListing) -> SwarmListing:
-        """Return the listing in which all services are up."""
-        name, timeout_s = self._stack.name, self.request.timeout_s
-        ended = {task.id for task in before.tasks if task.has_ended}
-        rollout = StackRollout([service.name for service in self._services], ended, self.say)
-        read = self.target.read_swarm
-        for listing, states, waited_s in service_state.watch(read, self.clock, timeout_s):
-            rollout.update(listing, states, waited_s)
-            if not rollout.unfinished:
-                return listing
-            if rollout.failed:
-                break
-        self._explain(rollout.failed or rollout.unfinished)
-        lines = [one_line(f"  {each.name}: {each.text}") for each in rollout.unfinished]
-        if rollout.failed:
-            raise RefusedError("\n".join([f"the deployment of {name} has failed:", *lines]))
-        title = f"stack {name} is not up after {timeout_s:g} s; the Swarm keeps trying:"
-        raise _TimedOut(
-            "\n".join([title, *lines, "To wait longer, deploy again with --timeout S."])
-        )
-
-    def _explain(self, culprits: Sequence[ServiceOutcome]) -> None:
-        with contextlib.suppress(HostError):
-            self.request.explain(self._stack.name if culprits[1:] else culprits[0].name)
-        for culprit in culprits:
-            if culprit.task is None or not culprit.task.container_id:
-                continue
-            if lines := self.target.read_log(culprit.task.id):
-                self.say(f"The last lines in the log of {culprit.name}:")
-                self.say("\n".join(f"  {one_line(line[:500])}" for line in lines))
+        self.say(Done(f"Stack {self._stack.name} is up."))
 
 
 def _ends_by_itself(restore: VolumeRestore) -> bool:
     """Whether a restore needs nobody's decision. One that keeps failing does."""
     is_retried = restore.is_automatic and bool(restore.error)
     return restore.state != "waiting" and not is_retried
-
-
-def _describe_volumes(plan: VolumePlan, locations: Locations) -> Iterator[str]:
-    for volume, node in plan.records.items():
-        if volume in plan.new_volumes:
-            yield f"The new volume {volume} will be on {node.name}."
-        else:
-            yield f"The volume {volume} stays on {node.name}."
-    for node in locations.swarm.nodes if plan.new_volumes else ():
-        if node.state == "ready" and locations.reported_volumes(node) is None:
-            yield f"Warning: it is not known which volumes {node.name} has."
-    yield from plan.warnings
-    for service in plan.stopped:
-        yield f"{service.name}: stop first, so that its volume never has two writers"
-    for service in plan.removed:
-        yield f"{service.name}: remove, because it is not in the file"

@@ -1,30 +1,105 @@
-"""Reads what `deploy` needs from the nodes.
+"""Reads what `deploy` needs from the nodes, and sends its changes to a manager's Engine.
 
 It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
+import base64
+import contextlib
 import hmac
 import json
 import os
+import threading
+import time
 from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh.remote_programs import ask_engine, ask_engine_or_none, read_text
 
+DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
+_REGISTRY_TIMEOUT_S = 20
 
-def stored_files() -> "dict[str, Any]":
-    """Return the labels of the Swarm's configs and secrets, and the key for their digests.
 
-    That key is derived from the cluster key, which only servers have and no rotation changes.
+def keyed_digest(key: str, content: bytes) -> str:
+    return hmac.new(key.encode(), content, "sha256").hexdigest()[:12]
+
+
+def engine_facts(logins: "dict[str, str]", network_ids: "list[str]") -> "dict[str, Any]":
+    """Return the fields of `EngineFacts`. `logins` has each image to look up, with its login.
+
+    The key for digests is derived from the cluster key, which only servers have and no rotation
+    changes.
     """
     # This runs as a script on a server, which cannot import our own JSON parser.
     secrets = json.loads(read_text(paths.SECRETS) or "{}")  # noqa: TID251
     seed = secrets.get("cluster_key") or ask_engine("/swarm")["ID"]
-    found: dict[str, Any] = {"key": hmac.new(seed.encode(), b"deploy", "sha256").hexdigest()}
-    for section in ("configs", "secrets"):
-        specs = [each["Spec"] for each in ask_engine(f"/{section}")]
-        found[section] = {spec["Name"]: spec.get("Labels") or {} for spec in specs}
-    return found
+    key = hmac.new(seed.encode(), b"deploy", "sha256").hexdigest()
+    files = {kind: ask_engine(f"/{kind}s") for kind in ("config", "secret")}
+    for each in files["config"]:
+        each["Digest"] = keyed_digest(key, base64.b64decode(each["Spec"].pop("Data", "")))
+    for each in files["secret"]:
+        each["Digest"] = (each["Spec"].get("Labels") or {}).get(DIGEST_LABEL, "")
+    networks = ask_engine("/networks")
+    # The Swarm has its own id for the network `host`, and does not list it.
+    unlisted = set(network_ids) - {network["Id"] for network in networks}
+    networks += filter(None, (ask_engine_or_none(f"/networks/{id_}") for id_ in unlisted))
+    return {
+        "key": key,
+        "api_version": ask_engine("/version")["ApiVersion"],
+        "networks": networks,
+        "files": files,
+        "images": _look_up_images(logins),
+        "now": time.time(),
+    }
+
+
+def _look_up_images(logins: "dict[str, str]") -> "dict[str, Any]":
+    """Ask the registries, all at once. An image for which none answers is left out."""
+    found = {}
+
+    def look_up(image: str) -> None:
+        with contextlib.suppress(OSError):
+            found[image] = ask_engine(f"/distribution/{image}/json", None, logins[image])
+
+    threads = [threading.Thread(target=look_up, args=(each,), daemon=True) for each in logins]
+    deadline = time.monotonic() + _REGISTRY_TIMEOUT_S
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+    return dict(found)
+
+
+def send(objects: "list[dict[str, Any]]", services: "list[dict[str, Any]]") -> "dict[str, Any]":
+    """Send `ObjectRequest`s and then `ServiceRequest`s, up to the first that fails."""
+    count = 0
+    try:
+        for request in objects:
+            ask_engine(request["path"], request["body"])
+            count += 1
+        ids = {}
+        for kind in ("Config", "Secret") if services else ():
+            for each in ask_engine(f"/{kind.lower()}s"):
+                ids[kind, each["Spec"]["Name"]] = each["ID"]
+        for request in services:
+            container = request["spec"]["TaskTemplate"]["ContainerSpec"]
+            for kind in ("Config", "Secret"):
+                for reference in container.get(f"{kind}s") or ():
+                    reference[f"{kind}ID"] = ids.get((kind, reference[f"{kind}Name"]), "")
+            _send_service(request)
+            count += 1
+    except OSError as error:
+        return {"count": count, "error": str(error)}
+    return {"count": count, "error": ""}
+
+
+def _send_service(request: "dict[str, Any]") -> None:
+    path = "/services/create"
+    if request["id"]:
+        present = ask_engine(f"/services/{request['id']}")
+        if request["expected"] not in (None, present["Spec"]):
+            raise OSError("something else has changed it since the plan was made; deploy again")
+        path = f"/services/{request['id']}/update?version={present['Version']['Index']}"
+    ask_engine(path, request["spec"], request["login"])
 
 
 def volumes_and_containers() -> "dict[str, Any]":

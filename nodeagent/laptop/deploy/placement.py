@@ -24,7 +24,7 @@ Records = Mapping[str, SwarmNode]  # the labels to write, by the volume
 
 
 @frozen_dataclass
-class Refusal:
+class VolumeRefusal:
     """Why a service cannot be deployed. A line of `advice` that is indented is a command."""
 
     service: SwarmService
@@ -42,7 +42,7 @@ class Placement:
     directory: ClusterDirectory
     unlisted: Collection[SwarmNode]  # not in machines.txt, so an autoscaler may destroy them
 
-    def decide(self) -> tuple[Records, list[Refusal]]:
+    def decide(self) -> tuple[Records, list[VolumeRefusal]]:
         records: dict[str, SwarmNode] = {}
         refusals = []
         pending = [service for service in self.services if self.pinned_volumes(service)]
@@ -51,7 +51,7 @@ class Placement:
             service = max(pending, key=lambda each: self._has_home(each, records))
             pending.remove(service)
             decision = self._place(service, records)
-            if isinstance(decision, Refusal):
+            if isinstance(decision, VolumeRefusal):
                 refusals.append(decision)
             else:
                 records |= decision
@@ -80,7 +80,7 @@ class Placement:
 
     # -- One service
 
-    def _place(self, service: SwarmService, decided: Records) -> Records | Refusal:
+    def _place(self, service: SwarmService, decided: Records) -> Records | VolumeRefusal:
         """Return the records that a service's volumes still need, given those of other services."""
         volumes = [self.facts[name] for name in self.pinned_volumes(service)]
         if any(volume.status == "lost" for volume in volumes):
@@ -103,7 +103,7 @@ class Placement:
             if not nodes:
                 names = " and ".join(each.name for each in users)
                 message = f"no ready, active node meets the constraints of {names}"
-                return Refusal(service, f"{message}, and one is needed for {volumes[0].name}")
+                return VolumeRefusal(service, f"{message}, and one is needed for {volumes[0].name}")
         node = min(nodes, key=lambda each: self._preference(each, decided))
         unrecorded = [each for each in volumes if each.status in ("new", "unrecorded", "per-node")]
         homes = [node] if unrecorded else nodes
@@ -144,9 +144,9 @@ class Placement:
         volume: VolumeFacts,
         homes: Sequence[SwarmNode],
         allowed: Sequence[SwarmNode],
-    ) -> Refusal:
+    ) -> VolumeRefusal:
         if not homes:  # a restore has yet to choose its node
-            return Refusal(service, f"its volume {volume.name} is not on any node yet")
+            return VolumeRefusal(service, f"its volume {volume.name} is not on any node yet")
         unmet = " and ".join(each.text for each in pins.unmet_constraints(service, homes[0]))
         reason = f"which the constraint {unmet} excludes" if unmet else "but not its other volumes"
         advice = ["Remove that constraint, because deploy pins the service."] if unmet else []
@@ -155,19 +155,23 @@ class Placement:
             subject = volume.users[0].name if volume.users else f"volume/{volume.name}"
             advice.append(f"{'Or move' if advice else 'Move'} the volume first:")
             advice.append(f"  {self.directory.command('move', subject, targets[0].name)}")
-        return Refusal(service, f"its volume {volume.name} is on {homes[0].name}, {reason}", advice)
+        return VolumeRefusal(
+            service, f"its volume {volume.name} is on {homes[0].name}, {reason}", advice
+        )
 
-    def _ambiguous(self, service: SwarmService, volume: VolumeFacts) -> Refusal:
+    def _ambiguous(self, service: SwarmService, volume: VolumeFacts) -> VolumeRefusal:
         names = " and ".join(sorted(node.name for node in volume.homes))
         advice = []
         for node in volume.homes[: pins.MAX_CHOICES]:
             advice += [f"If it is on {node.name}:", self._label_command([volume], node)]
         message = f"{names} each have a copy of {volume.name}"
-        return Refusal(service, f"{message}, and it is not known which is the live one", advice)
+        return VolumeRefusal(
+            service, f"{message}, and it is not known which is the live one", advice
+        )
 
     def _too_few_copies(
         self, service: SwarmService, volumes: Sequence[VolumeFacts], homes: Sequence[SwarmNode]
-    ) -> Refusal:
+    ) -> VolumeRefusal:
         limit, names = tasks_per_node(service), " and ".join(node.name for node in homes)
         others = _allowed([service], self.locations.swarm.nodes)
         others = [each for each in others if _is_available(each) and each not in homes]
@@ -177,7 +181,7 @@ class Placement:
             advice.append("Or give the other replicas their own copies, which start empty:")
             advice += [self._label_command(volumes, node) for node in (*homes, *others[:missing])]
         message = f"its volume {volumes[0].name} is only on {names}"
-        return Refusal(
+        return VolumeRefusal(
             service, f"{message}, so not all {service.replicas} replicas can run", advice
         )
 

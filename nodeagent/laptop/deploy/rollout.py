@@ -1,14 +1,15 @@
-"""Follows the services of a stack after a deployment, until all are up or one has failed."""
+"""The last stage of `deploy`: follows the services that were sent, until they are up or fail."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Literal, get_args
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import safe_line
+from nodeagent.laptop.deploy.specs import Condition
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.service_state import ServiceState, may_complete
@@ -18,6 +19,9 @@ from nodeagent.shared.swarm_listing import SwarmListing
 # begins when no other service is starting any more.
 REJECTED_PATIENCE_S = 10.0
 EXITED_PATIENCE_S = 30.0
+# A service's name resolves only once it is healthy, so its dependants wait for that, too. If they
+# only need it to have started, they wait no longer than this: its health may depend on them.
+STARTED_PATIENCE_S = 15.0
 
 
 @frozen_dataclass
@@ -34,12 +38,18 @@ class ServiceOutcome:
 class StackRollout:
     """Judges one listing after another, and reports each service's progress when it changes."""
 
-    names: Collection[str]
+    names: list[str]
     earlier_tasks: Collection[str]  # the ids of tasks that had ended before the deployment
     say: Callable[[str], None]
     outcomes: dict[str, ServiceOutcome] = field(default_factory=dict)
     _deployed: dict[str, JsonObject] = field(default_factory=dict)  # each container's spec
     _troubled_since_s: dict[str, float] = field(default_factory=dict)
+    _container_since_s: dict[str, float] = field(default_factory=dict)
+    _met: dict[str, Collection[Condition]] = field(default_factory=dict)
+
+    def meets(self, name: str, condition: Condition) -> bool:
+        """Whether a service met a condition of `depends_on` in the last listing."""
+        return condition in self._met.get(name, ())
 
     @property
     def failed(self) -> list[ServiceOutcome]:
@@ -56,6 +66,7 @@ class StackRollout:
             service = listing.by_name.get(name)
             if service is None:
                 outcomes.append(ServiceOutcome(name, "failed", "it has been removed"))
+                self._met[name] = ()
                 continue
             tasks = listing.tasks_of(service)
             outcome = self._judge(service, tasks, states.get(service.id))
@@ -65,6 +76,7 @@ class StackRollout:
             if (outcome.state == "done" or is_pending) and ready & {t.node_id for t in stopping}:
                 outcome = ServiceOutcome(name, "starting", "its old tasks are stopping")
             outcomes.append(outcome)
+            self._met[name] = self._conditions(service, tasks, outcome, states, now_s)
         is_any_starting = any(each.state == "starting" and not each.task for each in outcomes)
         for found in outcomes:
             outcome = self._after_patience(found, now_s, is_any_starting=is_any_starting)
@@ -72,6 +84,25 @@ class StackRollout:
             if previous is None or previous.text != outcome.text:
                 self.say(Progress.of(outcome.name, outcome.text))
             self.outcomes[outcome.name] = outcome
+
+    def _conditions(
+        self,
+        service: SwarmService,
+        tasks: Sequence[SwarmTask],
+        outcome: ServiceOutcome,
+        states: Mapping[str, ServiceState],
+        now_s: float,
+    ) -> Collection[Condition]:
+        if outcome.state == "done":
+            return get_args(Condition)
+        if outcome.state == "failed" or service.is_updating:
+            return ()
+        if service.id in states and states[service.id].has_its_tasks:
+            return "service_started", "service_healthy"
+        if any(task.container_id and service.is_current(task) for task in tasks):
+            since_s = self._container_since_s.setdefault(service.name, now_s)
+            return ["service_started"] if now_s - since_s >= STARTED_PATIENCE_S else ()
+        return ()
 
     def _after_patience(
         self, outcome: ServiceOutcome, now_s: float, *, is_any_starting: bool
@@ -99,7 +130,7 @@ class StackRollout:
         name = service.name
         failure = self._last_failure(service, tasks)
         reason = (safe_line(failure.error) or "its task has exited") if failure else ""
-        # Every deployment resets the state of the update, so this is the state of ours.
+        # The plan sends a service whose last update has failed, which resets this state.
         if service.update_state == "rollback_started":
             return ServiceOutcome(name, "starting", "the update has failed; rolling back", failure)
         if service.is_rolled_back or service.is_paused:
@@ -126,24 +157,6 @@ class StackRollout:
         if state and state.state == "failing":
             return ServiceOutcome(name, "troubled", reason or state.reason, failure)
         return ServiceOutcome(name, "starting", reason or _progress(service, tasks, state), failure)
-
-
-def stalled_services(before: SwarmListing, after: SwarmListing) -> list[str]:
-    """Return the services that only have a task which was pending before their update.
-
-    If the update does not replace it, the scheduler never assigns it, even when its node is back
-    (swarmkit, manager/scheduler/scheduler.go, `noSuitableNode`).
-    """
-    pending = {task.id for task in before.tasks if task.state == "pending"}
-    names = []
-    for service in after.services:
-        tasks = [task for task in after.tasks if task.service_id == service.id and task.is_wanted]
-        are_kept = all(
-            t.id in pending and t.state == "pending" and service.is_current(t) for t in tasks
-        )
-        if tasks and are_kept and not service.is_job:
-            names.append(service.name)
-    return names
 
 
 def _has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:

@@ -5,25 +5,21 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, field, replace
 from functools import partial
-from typing import IO
 
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.laptop import volumes
-from nodeagent.laptop.deploy import on_node, versions
-from nodeagent.laptop.deploy.stack import Stack
-from nodeagent.laptop.deploy.versions import StoredFiles
+from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
-from nodeagent.machine.docker.cli import DockerCli
 from nodeagent.machine.model import Entry, JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -34,10 +30,50 @@ from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import LockStore
 from nodeagent.shared.volumes.mounts import SharedStorage
 
-DIAL_SCRIPT = "exec docker system dial-stdio"
 # `docker service logs` can hang if a node is down.
 LOG_SCRIPT = 'timeout 10 docker service logs --raw --tail 10 -- "$1" 2>&1'
 VOLUMES_SCRIPT = script_for(on_node.volumes_and_containers)
+SEND_TIMEOUT_S = 900.0
+
+NodeVolumes = dict[str, Sequence[JsonObject]]  # the entries of `GET /volumes`, by the node's name
+
+
+@frozen_dataclass
+class EngineFacts:
+    """What a manager reports, apart from the listing of services."""
+
+    key: str = field(repr=False)  # without it, a digest does not help to guess a password
+    api_version: str
+    networks: tuple[JsonObject, ...]  # the Swarm's, and that manager's own
+    files: Mapping[str, tuple[JsonObject, ...]]  # by kind; each has a `Digest`, if that is known
+    images: Mapping[str, JsonObject]  # the registries' answers
+    now: float
+
+
+@frozen_dataclass
+class ObjectRequest:
+    """A POST that creates or labels a network, a config or a secret."""
+
+    name: str
+    path: str
+    body: JsonObject = field(repr=False)
+
+
+@frozen_dataclass
+class ServiceRequest:
+    """Creates a service, or updates the one with this id if it still has the expected spec."""
+
+    name: str
+    spec: JsonObject = field(repr=False)
+    id: str = ""
+    expected: JsonObject | None = field(default=None, repr=False)
+    login: str = field(default="", repr=False)
+
+
+@frozen_dataclass
+class SendResult:
+    count: int  # of the requests that have succeeded
+    error: str  # of the next one; the rest was not sent
 
 
 @frozen_dataclass
@@ -58,7 +94,6 @@ class DeployTarget:
 
     cluster: RemoteCluster
     server: Target
-    docker: DockerCli
 
     def consul(self, *, is_patient: bool = True) -> LockStore:
         consul = RemoteConsul(self.cluster, self._servers, purpose="lock the stack in")
@@ -71,7 +106,9 @@ class DeployTarget:
     def read_records(self, locations: Locations) -> Locations:
         return volumes.with_records(self.cluster, self._servers, locations)
 
-    def ask_nodes(self, locations: Locations, nodes: Collection[SwarmNode]) -> Locations:
+    def ask_nodes(
+        self, locations: Locations, nodes: Collection[SwarmNode]
+    ) -> tuple[Locations, NodeVolumes]:
         """Replace these nodes' reports, which lag, and which earlier releases do not send."""
         cluster, keys = self.cluster, locations.keys
         ready = [node for node in nodes if node.state == "ready"]
@@ -79,7 +116,7 @@ class DeployTarget:
         read = partial(
             node_state.read_record, cluster, script=VOLUMES_SCRIPT, record_type=_NodeListings
         )
-        entries = dict(locations.entries)
+        entries, found = dict(locations.entries), NodeVolumes()
         for machine, listed in cluster.on_each(read, list(names)).items():
             if isinstance(listed, HostError):
                 continue
@@ -93,13 +130,15 @@ class DeployTarget:
             shared = SharedStorage.find(listed.mounts, listed.volumes)
             entries[keys.local_volumes(names[machine])] = Entry(json_records.dump(report), 0)
             entries[keys.shared_storage(names[machine])] = Entry(json_records.dump(shared), 0)
-        return replace(locations, entries=entries)
+            found[names[machine]] = listed.volumes
+        return replace(locations, entries=entries), found
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
         return [node for node in nodes if self.cluster.machine_of(node) is None]
 
-    def read_stored_files(self) -> StoredFiles:
-        return node_state.read_record(self.cluster, self.server, versions.SCRIPT, StoredFiles)
+    def read_engine(self, logins: Mapping[str, str], network_ids: Sequence[str]) -> EngineFacts:
+        script = script_for(on_node.engine_facts, logins, network_ids)
+        return node_state.read_record(self.cluster, self.server, script, EngineFacts)
 
     def read_log(self, task_id: str) -> list[str]:
         """Return the last lines of a task's log; none if it cannot be read."""
@@ -115,13 +154,13 @@ class DeployTarget:
     def run_docker(self, *words: str) -> None:
         self.run(shlex.join(["docker", *words]))
 
-    def deploy_stack(self, stack: Stack) -> str:
-        """Run `docker stack deploy`, and return its warnings; raises DockerRefuses."""
-
-        def dial(stream: IO[bytes]) -> None:
-            self.cluster.shell.attach(self.server.ssh, DIAL_SCRIPT, stdin=stream, output=stream)
-
-        return self.docker.stack_deploy(stack.name, stack.files.copies(), dial)
+    def send(
+        self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]
+    ) -> SendResult:
+        script = script_for(on_node.send, list(map(asdict, objects)), list(map(asdict, services)))
+        return node_state.read_record(
+            self.cluster, self.server, script, SendResult, timeout_s=SEND_TIMEOUT_S
+        )
 
     @property
     def _servers(self) -> list[Target]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.placement import Placement, Records, Refusal
+from nodeagent.laptop.deploy.placement import Placement, Records, VolumeRefusal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
@@ -25,7 +25,6 @@ from nodeagent.shared.volumes.writers import (
     Conflict,
     ContainerWriter,
     ServiceWriter,
-    is_same_stack,
 )
 
 _IF_CONCURRENT = (
@@ -46,7 +45,7 @@ class Additions:
 class VolumePlan:
     """Nothing may be changed if there are refusals."""
 
-    refusals: Sequence[Refusal]
+    refusals: Sequence[VolumeRefusal]
     records: Records
     new_volumes: Collection[str]
     additions: Mapping[str, Additions]  # by the service's name
@@ -54,6 +53,14 @@ class VolumePlan:
     stopped: Sequence[SwarmService]  # stay in the file, but their tasks have to end first
     taken_over: Collection[str]  # the volumes on which no task starts while another is stopping
     warnings: Sequence[str]
+
+    def describe(self) -> Iterator[str]:
+        for volume, node in self.records.items():
+            if volume in self.new_volumes:
+                yield f"The new volume {volume} will be on {node.name}."
+            else:
+                yield f"The volume {volume} stays on {node.name}."
+        yield from self.warnings
 
 
 @frozen_dataclass
@@ -67,6 +74,7 @@ class VolumePlanner:
     command: Sequence[str]  # as it was typed, without --prune
     is_pruning: bool = False
     unlisted: Collection[SwarmNode] = ()
+    inactive: Collection[str] = ()  # in the file, but their profiles are not selected
 
     def plan(self) -> VolumePlan:
         records, placement_refusals = self._placement.decide()
@@ -97,7 +105,7 @@ class VolumePlanner:
     @cached_property
     def left_over(self) -> list[SwarmService]:
         """The stack's services that are no longer in the file."""
-        names = {service.name for service in self.services}
+        names = {*self.inactive, *(service.name for service in self.services)}
         return [service for service in self._present if service.name not in names]
 
     @cached_property
@@ -159,7 +167,7 @@ class VolumePlanner:
 
     # -- Refusals
 
-    def _refuse_unfinished_restores(self) -> Iterator[Refusal]:
+    def _refuse_unfinished_restores(self) -> Iterator[VolumeRefusal]:
         """A deployment must not let a service start before its volumes are in place."""
         swarm, restores, path = self.locations.swarm, self.locations.restores, self._path
         for restore in self.restores:
@@ -175,7 +183,7 @@ class VolumePlanner:
             elif restore.command:
                 advice = ["To follow it:", f"  {shlex.join(restore.command)}"]
                 advice += restore_advice.how_to_cancel(restore, path)
-            yield Refusal((users or self.services)[0], f"{work} has not finished", advice)
+            yield VolumeRefusal((users or self.services)[0], f"{work} has not finished", advice)
         for service in self.services:
             present = swarm.by_name.get(service.name)
             has_record = any(service.name in each.services for each in restores)
@@ -183,9 +191,9 @@ class VolumePlanner:
                 restore_command = restore_advice.command(path, service.name)
                 advice = ["To restore them:", f"  {restore_command}"]
                 advice += ["Or, to continue without that data:", f"  {restore_command} --empty"]
-                yield Refusal(service, "the restore of its volumes has not finished", advice)
+                yield VolumeRefusal(service, "the restore of its volumes has not finished", advice)
 
-    def _refuse_deleted_volumes(self) -> Iterator[Refusal]:
+    def _refuse_deleted_volumes(self) -> Iterator[VolumeRefusal]:
         reported: set[str] = set()
         for service in self.services:
             names = backup_volumes.named_volumes(service, self.locations.shared)
@@ -202,9 +210,9 @@ class VolumePlanner:
                 advice = ["To restore its last backup:", f"  {problem.fix[0].command}"]
             empty = restore_advice.command(self._path, subject, "--empty")
             advice += ["To continue without that data:", f"  {empty}"]
-            yield Refusal(service, f"its data is lost: {problem.message}", advice)
+            yield VolumeRefusal(service, f"its data is lost: {problem.message}", advice)
 
-    def _refuse_stray_copies(self) -> Iterator[Refusal]:
+    def _refuse_stray_copies(self) -> Iterator[VolumeRefusal]:
         """Pinning a service to the live copy would abandon what it has written to another one."""
         locations = self.locations
         for service in self.services:
@@ -217,9 +225,9 @@ class VolumePlanner:
             for problem in problems.find_problems(locations, self._path):
                 if problem.service == service.name and problem.kind in ("wrong-copy", "lost"):
                     advice = ["To see how to choose the copy to keep:", f"  {diagnose}"]
-                    yield Refusal(service, problem.message, advice)
+                    yield VolumeRefusal(service, problem.message, advice)
 
-    def _refuse_conflicts(self, facts: Sequence[VolumeFacts]) -> Iterator[Refusal]:
+    def _refuse_conflicts(self, facts: Sequence[VolumeFacts]) -> Iterator[VolumeRefusal]:
         """Yield one refusal for each writer that is in the way."""
         conflicts: dict[str, tuple[Conflict, str]] = {}
         for volume in facts:
@@ -230,11 +238,11 @@ class VolumePlanner:
             place = f"{name} on {min(node.name for node in nodes)}"
             message = f"it would write to {place} at the same time as {conflict.other}"
             advice = [*self._advice_for(conflict, name), _IF_CONCURRENT]
-            yield Refusal(conflict.writer.service, message, advice)
+            yield VolumeRefusal(conflict.writer.service, message, advice)
 
     def _advice_for(self, conflict: Conflict, volume: str) -> Iterator[str]:
         other, ssh = conflict.other, self.directory.command("ssh")
-        if is_same_stack(conflict.writer, other):
+        if isinstance(other, ServiceWriter) and other.service in self.left_over:
             yield "That service is no longer in the file. To remove it first:"
             yield f"  {shlex.join([*self.command, '--prune'])}"
             return
@@ -295,7 +303,7 @@ def _previous_writers(
 
 def _refuse_down(
     volumes: Sequence[VolumeFacts], ending: Sequence[SwarmService]
-) -> Iterator[Refusal]:
+) -> Iterator[VolumeRefusal]:
     """A node that is only cut off keeps running its tasks, and would start the new one beside."""
     for volume in volumes:
         if volume.status == "down" and _is_written_by(volume, ending):
@@ -304,7 +312,7 @@ def _refuse_down(
                 f"the service that has {volume.name} cannot be stopped, because {node} is down"
             )
             advice = [f"Start {node}, or remove it if it is destroyed, and deploy again."]
-            yield Refusal(volume.planned_writers[0].service, message, advice)
+            yield VolumeRefusal(volume.planned_writers[0].service, message, advice)
 
 
 def _is_written_by(volume: VolumeFacts, services: Sequence[SwarmService]) -> bool:

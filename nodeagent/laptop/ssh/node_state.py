@@ -209,6 +209,7 @@ def read_record(
     script: str,
     record_type: type[json_records.Record],
     *arguments: str,
+    timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> json_records.Record:
     """Run a Python script on a machine, and return the record that it prints; raises HostError."""
     answer = cluster.shell.call(
@@ -216,7 +217,7 @@ def read_record(
         'python3 - "$@"',
         *arguments,
         stdin=script.encode(),
-        timeout_s=COMMAND_TIMEOUT_S,
+        timeout_s=timeout_s,
     )
     if answer.exit_code != 0:
         raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))

@@ -121,22 +121,30 @@ def listening_ports() -> "list[int]":
     return sorted(ports)
 
 
-def ask_engine(path: str) -> Any:
-    """Return the Engine's answer, or raise OSError. Docker's client may be missing here."""
+def ask_engine(path: str, body: Any = None, registry_auth: str = "") -> Any:
+    """Return the Engine's answer, or raise OSError. With a body, the request is a POST."""
     import http.client
 
+    headers = {"Content-Type": "application/json"}
+    if registry_auth:
+        headers["X-Registry-Auth"] = registry_auth
     connection = http.client.HTTPConnection("docker")
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(_TIMEOUT_S)
     try:
         connection.sock.connect(str(paths.ENGINE_SOCKET))
-        connection.request("GET", path)
+        if body is None:
+            connection.request("GET", path, headers=headers)
+        else:
+            connection.request("POST", path, json.dumps(body), headers)
         response = connection.getresponse()
-        answer = json.load(response)
+        text = response.read()
+        answer = json.loads(text) if text or body is None else {}
     except (ValueError, http.client.HTTPException) as error:
         raise OSError(f"the Engine's answer is unclear: {error}") from error
-    if response.status != 200:
-        raise OSError(f"the Engine answers {response.status}: {answer}")
+    if response.status not in (200, 201):
+        message = answer.get("message", answer) if isinstance(answer, dict) else answer
+        raise OSError(f"the Engine answers {response.status}: {message}")
     return answer
 
 

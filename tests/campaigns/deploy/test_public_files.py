@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 import yaml
+from nodeagent.laptop.deploy.stack_files import DROPPED_KEYS
 
 from nodeagent.core.errors import SpecError
-from nodeagent.laptop.deploy.stack_files import DROPPED_KEYS
 from tests.lab.standins import docker_client
 
 CHECKOUTS = [Path(each) for each in os.environ.get("PUBLIC_STACKS", "").split(":") if each]

@@ -56,7 +56,7 @@ def test_the_password_in_the_env_file_becomes_a_secret(
 
 @pytest.mark.usefixtures("old_database")
 def test_a_database_with_other_roles_is_imported(reader: Developer) -> None:
-    reader.follow_until("# migrate.yaml")
+    reader.follow_until("/app/migrate")
     assert reader.query("SELECT item FROM orders") == "teapot"
 
 
@@ -151,7 +151,7 @@ def test_the_workflow_deploys_an_image_that_nodes_can_pull_after_the_job(
     tasks = "docker service ps -f desired-state=running --format '{{.Node}} {{.CurrentState}}'"
     [other] = {"server1", "worker1"} - {server.sh(f"{tasks} shop_web").split()[0]}
     # That node may have run the new image as the job or as cron.
-    server.sh("docker service rm shop_cron shop-migrate_job")
+    server.sh("docker service rm shop_cron shop_migrate")
     image = server.sh(
         "docker service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} shop_web"
     )

@@ -16,7 +16,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, Lab, Machine
-from tests.lab.standins import docker_client, owners_account, repositories, standin_images
+from tests.lab.standins import owners_account, repositories, standin_images
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader
@@ -67,7 +67,6 @@ def new_machines(lab: Lab) -> Iterator[list[Machine]]:
 def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Reader:
     """Boot the machines, and follow the README until the application answers."""
     key = make_laptop(home)
-    docker_client.install(home / "bin")
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
     reader = Reader(Laptop(lab, home, environment), README, TIMEOUT_S)
     hand_over_consul = owners_account.without_a_registry(home)

@@ -14,7 +14,6 @@ from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups, shop, volumes
 from tests.lab.scenarios.volumes import Owner, query
-from tests.lab.standins import docker_client
 
 PAGE = "restore.md"
 ROWS = "SELECT string_agg(word, ' ') FROM words"
@@ -127,7 +126,6 @@ def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
 
 
 def test_a_renamed_database_is_refused_and_loses_no_row_with_prune(owner: Owner) -> None:
-    docker_client.install(owner.laptop.home / "bin")
     said = owner.laptop.must(shop.write(owner))
     [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
     shop.rename_under_a_client(owner, node, "postgres")

@@ -6,7 +6,6 @@ each wait and at its confirmation, and a seeded generator chooses who continues.
 
 from __future__ import annotations
 
-import copy
 import re
 import shlex
 import threading
@@ -26,9 +25,7 @@ from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.stack import Stack
-from nodeagent.laptop.deploy.stack_files import Text
-from nodeagent.laptop.deploy.versions import StoredFiles
+from nodeagent.laptop.deploy.target import EngineFacts, SendResult
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.services import with_constraints
@@ -37,34 +34,15 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.agent.operations.restore.moving_cluster import KEYS, NODES
 from tests.unit.branches import Killed
 from tests.unit.histories.cluster import Cluster
+from tests.unit.laptop.deploy.stacks import stack_of
 
-Files = dict[str, dict[str, Any]]  # what `docker stack config` prints, by the stack's name
+Files = dict[str, dict[str, Any]]  # the content of each Compose file, by the stack's name
 MAX_ROUNDS = 600  # of one group of commands
 
 
 class Directory(ClusterDirectory):
     def cluster_name(self) -> str:
         return "demo"
-
-
-def stack_of(name: str, merged: dict[str, Any]) -> Stack:
-    merged = copy.deepcopy(merged)
-    files: Any = SimpleNamespace(
-        entry=lambda section, key: merged[section][key],
-        key_of=lambda _section, key: Text(key),
-        dropped=(),
-        contents={},
-    )
-    return Stack(name, files, merged)
-
-
-def send_stack(cluster: Cluster, stack: Stack, changed: Callable[[], None] = lambda: None) -> None:
-    """As `docker stack deploy`: one service after another, with only what the files say."""
-    for service in Stack(stack.name, stack.files, stack.merged).services.values():
-        placement = service.template.data["Placement"]
-        placement["MaxReplicas"] = int(placement["MaxReplicas"] or 0)
-        cluster.swarm.put(service.spec)
-        changed()
 
 
 def run_docker(cluster: Cluster, command: str) -> None:
@@ -201,7 +179,7 @@ class Operator:
             stack = stack_of(name.removesuffix(".yaml"), self.files[name.removesuffix(".yaml")])
             typed = ["nodeagent", verb, directory, name]
             timeout_s = int(options.get("--timeout", 600))
-            request = DeployRequest(stack, typed, False, "--prune" in words, timeout_s, Mock())
+            request = DeployRequest(stack, typed, "--prune" in words, timeout_s, Mock())
             target: Any = _Target(self, host)
             deployment = Deployment(
                 request, target, Directory(Path(directory), Mock()), host.clock, self._say
@@ -275,13 +253,14 @@ class _Target:
             state = locations.LocationsState(node.name, ABSENT)
             report = locations._with_own_volumes(state, self.cluster.hosts[node.name]).report
             entries[KEYS.local_volumes(node.name)] = Entry(json_records.dump(report), 0)
-        return replace(known, entries=entries)
+        return replace(known, entries=entries), {}
 
     def unlisted(self, _nodes):
         return []
 
-    def read_stored_files(self):
-        return StoredFiles("key", {}, {})
+    def read_engine(self, _logins, _network_ids):
+        networks = tuple(self.cluster.swarm.networks.values())
+        return EngineFacts("key", "1.45", networks, {}, {}, self.host.clock.now())
 
     def read_log(self, _task_id):
         return []
@@ -294,9 +273,18 @@ class _Target:
     def run_docker(self, *words):
         self.run(shlex.join(["docker", *words]))
 
-    def deploy_stack(self, stack):
-        send_stack(self.cluster, stack, self.changed)
-        return ""
+    def send(self, objects, services):
+        swarm = self.cluster.swarm
+        for request in objects:
+            swarm.networks[request.name] = request.body | {"Id": request.name, "Scope": "swarm"}
+            self.changed()
+        for count, request in enumerate(services, len(objects)):
+            present = swarm.services.get(request.name, {"ID": "", "Spec": None})
+            if present["ID"] != request.id or request.expected not in (None, present["Spec"]):
+                return SendResult(count, "something else has changed it")
+            swarm.put(request.spec)
+            self.changed()
+        return SendResult(len(objects) + len(services), "")
 
 
 def play(cluster: Cluster, generator, operators: list[Operator]) -> None:

@@ -107,6 +107,7 @@ class Swarm:
     random: Any
     on_start: Callable[[Container], None]
     services: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name
+    networks: dict[str, dict[str, Any]] = field(default_factory=dict)  # likewise
     tasks: list[dict[str, Any]] = field(default_factory=list)
     containers: list[Container] = field(default_factory=list)
     _numbers: Any = field(default_factory=lambda: itertools.count(1))

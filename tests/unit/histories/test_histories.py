@@ -19,13 +19,15 @@ from nodeagent.agent.features.volume_backups import restore_coordinator
 from nodeagent.agent.operations.restore import recording, together, volume_plan
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner
+from nodeagent.machine.swarm.services import with_constraints
 from nodeagent.shared.backups import holds
 from nodeagent.shared.volumes.locks import DataLock
 from tests.unit.agent.operations.restore.moving_cluster import NODES
 from tests.unit.branches import Killed
 from tests.unit.histories.cluster import Cluster
-from tests.unit.histories.operators import Operator, play, run_docker, send_stack, stack_of
+from tests.unit.histories.operators import Operator, play, run_docker
 from tests.unit.histories.swarm import BROKEN_IMAGE
+from tests.unit.laptop.deploy.stacks import stack_of
 
 _FIRST, _, _LAST = os.environ.get("SEEDS", "0-39").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
@@ -276,11 +278,9 @@ class History:
         self.meddle()
         self.edit_name()
         home = self.cluster.node_of("shop_log")
-        stack = stack_of("shop", self.files["shop"])
-        for key, service in stack.merged["services"].items():
-            node = home if key == self.database else self.cluster.node_of("shop_jobs")
-            service["deploy"] = {"placement": {"constraints": [f"node.hostname=={node}"]}}
-        send_stack(self.cluster, stack)
+        for each in stack_of("shop", self.files["shop"]).services:
+            node = home if each.key == self.database else self.cluster.node_of("shop_jobs")
+            self.cluster.swarm.put(with_constraints(each.service, [f"node.hostname=={node}"]))
         self.expect_report("two-writers")
         self.must(f"{DEPLOY_SHOP} --prune")
 
@@ -291,9 +291,8 @@ class History:
 
     def scale_without_the_pin(self) -> None:
         self.meddle()
-        stack = stack_of("blog", self.files["blog"])
-        stack.merged["services"]["db"]["deploy"] = {"replicas": 3}
-        send_stack(self.cluster, stack)
+        [database] = stack_of("blog", self.files["blog"]).services
+        self.cluster.swarm.put(database.spec | {"Mode": {"Replicated": {"Replicas": 3}}})
         self.cluster.rounds(3)
         self.expect_report("two-writers" if self.cluster.second_writers() else "wrong-copy")
         self.must(DEPLOY_BLOG)

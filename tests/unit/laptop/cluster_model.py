@@ -158,6 +158,7 @@ class Service:
     node: str
     has_data: bool = True
     is_pinned: bool = False
+    stack: str = ""
 
     def api_entry(self) -> dict[str, Any]:
         mounts = [{"Type": "volume", "Source": self.name}] if self.has_data else []
@@ -165,6 +166,7 @@ class Service:
         template = {"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": constraints}}
         content = {
             "Name": self.name,
+            "Labels": {"com.docker.stack.namespace": self.stack} if self.stack else {},
             "Mode": {"Replicated": {"Replicas": 1}},
             "TaskTemplate": template,
         }

@@ -26,10 +26,9 @@ from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
-from nodeagent.laptop.deploy import target, versions
+from nodeagent.laptop.deploy import target
 from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
-from nodeagent.machine.docker.cli import DockerCli
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
 from tests.unit.laptop import restores
@@ -103,14 +102,15 @@ def with_work_on_the_nodes(monkeypatch):
 
 
 def with_a_stack(monkeypatch):
-    """Docker's client is a stand-in, which creates the service if its volume has a record."""
+    """The Engine is a stand-in, which creates the service if its volume has a record."""
     laptop = a_cluster(monkeypatch)
     Path("stack.yaml").write_text(STACK)
     read, change, labels = laptop.shell._read, laptop.shell._change, []
 
     def read_more(node, script, arguments):
-        if script == versions.SCRIPT:
-            return json.dumps({"key": "k", "configs": {}, "secrets": {}})
+        if "json.dumps(engine_facts(" in script:
+            facts = {"key": "k", "api_version": "1.45", "networks": [], "now": 0}
+            return json.dumps({"files": {}, "images": {}, **facts})
         if script == target.VOLUMES_SCRIPT:
             lists = dict.fromkeys(("volumes", "containers", "blocked"), ())
             return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
@@ -120,15 +120,15 @@ def with_a_stack(monkeypatch):
         labels.append(script)
         return 0 if "--label-add" in script else change(node, script, arguments, stdin)
 
-    def stack_deploy(*_arguments):
-        laptop.shell.before_change(laptop["alder"], "stack deploy")
-        laptop.model.services[:] = [Service("site_db", labels[-1].split()[-1])]
-        return ""
+    def send(_target, objects, services):
+        laptop.shell.before_change(laptop["alder"], "send")
+        if services:
+            laptop.model.services[:] = [Service("site_db", labels[-1].split()[-1], stack="site")]
+        return target.SendResult(len(objects) + len(services), "")
 
     monkeypatch.setattr(laptop.shell, "_read", read_more)
     monkeypatch.setattr(laptop.shell, "_change", change_more)
-    monkeypatch.setattr(DockerCli, "stack_config", lambda *_arguments: STACK)
-    monkeypatch.setattr(DockerCli, "stack_deploy", stack_deploy)
+    monkeypatch.setattr(target.DeployTarget, "send", send)
     return laptop
 
 
@@ -171,7 +171,7 @@ SCENARIOS = {
     ),
     "deploy": Scenario(
         "stack.yaml --name site",
-        lambda laptop: laptop.model.services == [Service("site_db", "daisy")],
+        lambda laptop: laptop.model.services == [Service("site_db", "daisy", stack="site")],
         with_a_stack,
         needs_logins=False,
     ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.laptop.deploy.rollout import StackRollout, stalled_services
+from nodeagent.laptop.deploy.rollout import StackRollout
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.service_state import states_of
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -91,15 +91,6 @@ CASES = {
 def test_the_result_for_a_service_that(case):
     judged, tasks_at, expected = CASES[case]
     assert play(judged, tasks_at) == expected
-
-
-def test_only_a_service_whose_pending_task_has_outlasted_the_update_is_stalled():
-    def stalled(*tasks):
-        before = SwarmListing([service()], [UNPLACED], [])
-        return stalled_services(before, SwarmListing([service()], tasks, []))
-
-    assert stalled(UNPLACED) == ["web"]
-    assert stalled(numbered("pending", 1)) == stalled(UNPLACED, task()) == stalled() == []
 
 
 def test_a_task_may_exit_while_another_service_starts_but_a_missing_image_does_not_wait():

@@ -10,9 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.json_records import dump
-from nodeagent.laptop.deploy.deploy import _describe_volumes
-from nodeagent.laptop.deploy.stack import Stack
-from nodeagent.laptop.deploy.stack_files import Text
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import Entry
@@ -23,6 +20,7 @@ from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.volume_records import LocalVolumes, Location, LocationHistory
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
+from tests.unit.laptop.deploy.stacks import stack_of
 
 KEYS = keys_of("demo")
 ROLES = {"alder": "manager", "birch": "worker", "cedar": "worker"}
@@ -30,14 +28,16 @@ PIN = "node.labels.nodeagent.data.site_data==true"
 
 
 def entry(*volumes, on="", **deploy):
-    mounts = [{"type": "volume", "source": name} for name in volumes or ["data"]]
+    mounts = [
+        {"type": "volume", "source": name, "target": f"/{name}"} for name in volumes or ["data"]
+    ]
     placement = {"constraints": [f"node.hostname=={on}"] * bool(on)}
-    return {"volumes": mounts, "deploy": {"placement": placement, **deploy}}
+    return {"image": "db", "volumes": mounts, "deploy": {"placement": placement, **deploy}}
 
 
 def planner(services, *, label="", copies=(), runs_on="", history=None, drained="", held=False):
     """`label`, `copies` and `history` concern the volume site_data, and `runs_on` its service."""
-    stack = Stack("site", Mock(key_of=lambda _, key: Text(key)), {"services": services})
+    wanted = [each.service for each in stack_of("site", {"services": services}).services]
     nodes = [SwarmNode(name, name, role, "ready") for name, role in ROLES.items()]
     nodes = [
         replace(
@@ -61,7 +61,7 @@ def planner(services, *, label="", copies=(), runs_on="", history=None, drained=
         tasks = [SwarmTask(task | {"Status": {"State": "running"}})]
     locations = Locations(SwarmListing(present, tasks, nodes), KEYS, entries)
     directory = ClusterDirectory(Path("demo"), Mock())
-    return VolumePlanner("site", [*stack.services.values()], locations, directory, ["deploy"])
+    return VolumePlanner("site", wanted, locations, directory, ["deploy"])
 
 
 def plan(services, **cluster):
@@ -97,9 +97,7 @@ def test_the_service_is_pinned_to_a_volume_that(case):
 
 
 def test_the_plan_says_on_which_node_an_existing_volume_stays():
-    made = planner(DB, runs_on="alder")
-    lines = list(_describe_volumes(made.plan(), made.locations))
-    assert lines == ["The volume site_data stays on alder."]
+    assert list(plan(DB, runs_on="alder").describe()) == ["The volume site_data stays on alder."]
 
 
 def test_new_volumes_are_spread_unless_a_service_connects_them():

@@ -1,0 +1,316 @@
+"""Plans the change of one service: the spec to send, what differs, and which tasks restart.
+
+Which tasks restart is decided as in swarmkit's manager/orchestrator/task.go, `IsTaskDirty`. The
+campaign `deploy` compares that with real Engines. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field, replace
+from typing import Any, Literal
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.quantities import version_numbers
+from nodeagent.laptop.deploy import fields, images, on_node
+from nodeagent.laptop.deploy.fields import Difference
+from nodeagent.laptop.deploy.object_plan import FileId
+from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.specs import IMAGE_LABEL, ServiceSpec
+from nodeagent.laptop.deploy.volume_plan import Additions, VolumePlan
+from nodeagent.machine.docker.logins import NO_LOGIN
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_force_update
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.volumes.writers import PARTNERS_LABEL
+
+#: The digest of the registry login, which the Engine does not return. If it was replaced without a
+#: restart, `@` and the time follow.
+LOGIN_LABEL = "nodeagent.registry-login"
+#: An older Engine drops these fields of a container's spec without a word: the path, the key in the
+#: file, and the first API version and Engine that have it (moby's API changelog).
+_NEWER_FIELDS = (
+    ("Healthcheck.StartInterval", "healthcheck.start_interval", "1.44", 25),
+    ("Privileges.NoNewPrivileges", "security_opt", "1.44", 25),
+    ("Privileges.Seccomp", "security_opt", "1.44", 25),
+    ("Privileges.AppArmor", "security_opt", "1.44", 25),
+    ("Mounts.BindOptions.NonRecursive", "bind.recursive", "1.44", 25),
+    ("Mounts.BindOptions.CreateMountpoint", "bind.create_host_path", "1.44", 25),
+    ("Mounts.BindOptions.ReadOnlyNonRecursive", "bind.recursive", "1.44", 25),
+    ("Mounts.BindOptions.ReadOnlyForceRecursive", "bind.recursive", "1.44", 25),
+    ("Mounts.VolumeOptions.Subpath", "subpath", "1.45", 26),
+    ("Mounts.TmpfsOptions.Options", "the options of tmpfs", "1.46", 27),
+    ("OomScoreAdj", "oom_score_adj", "1.46", 27),
+)
+_MODES = {
+    "Replicated": "replicated",
+    "Global": "global",
+    "ReplicatedJob": "replicated-job",
+    "GlobalJob": "global-job",
+}
+
+#: `replace` removes a service and creates it again. `run` runs an unchanged job again.
+Action = Literal["unchanged", "create", "update", "replace", "run"]
+
+
+@frozen_dataclass
+class ServiceChange:
+    """What a deployment does to one service of the file."""
+
+    wanted: ServiceSpec
+    action: Action
+    spec: JsonObject = field(repr=False)  # to send
+    present: SwarmService | None = field(default=None, repr=False)
+    differences: Sequence[Difference] = ()
+    restarted: Sequence[SwarmTask] = field(default=(), repr=False)
+    kept: Sequence[SwarmTask] = field(
+        default=(), repr=False
+    )  # even by a service that is scaled down
+    reason: str = ""  # for sending it, or for leaving it alone, if no difference shows that
+    login: str = field(default="", repr=False)  # to send; "" keeps the present one
+    unsupported: Mapping[str, int] = field(default_factory=dict)  # keys, with the Engine they need
+    keeps_old_login: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.wanted.name
+
+    @property
+    def service(self) -> SwarmService:
+        return SwarmService.with_spec(self.spec)
+
+
+def mode_of(service: SwarmService) -> str:
+    modes = nested_object(service.spec, "Mode")
+    return next((name for key, name in _MODES.items() if modes.get(key) is not None), "replicated")
+
+
+def plan_service(
+    wanted: ServiceSpec, seen: Observation, volumes: VolumePlan, names: Mapping[FileId, str]
+) -> ServiceChange:
+    present = seen.swarm.by_name.get(wanted.name)
+    spec = copy.deepcopy(wanted.spec)
+    _set_image(spec, images.choose(wanted, present, seen.engine.images))
+    _name_versions(spec, names)
+    _add_pins(spec, volumes.additions[wanted.name])
+    unsupported = dict(_drop_newer_fields(spec, seen.engine.api_version))
+    change = ServiceChange(wanted, "create", spec, present, unsupported=unsupported)
+    if present:
+        is_stopped = any(each.name == wanted.name for each in volumes.stopped)
+        change = _compare(change, present, seen, volumes.records, is_stopped=is_stopped)
+    return _with_login(change, seen)
+
+
+def with_network_names(spec: JsonObject, seen: Observation) -> JsonObject:
+    """Return a spec from the Engine, with the networks' names in place of their ids."""
+    names = {network["Id"]: network["Name"] for network in seen.engine.networks}
+    template = nested_object(spec, "TaskTemplate")
+    networks = [
+        {**each, "Target": names.get(each["Target"], each["Target"])}
+        for each in template.get("Networks") or ()
+    ]
+    return {**spec, "TaskTemplate": {**template, "Networks": networks}}
+
+
+# -- Completing the spec
+
+
+def _section(parent: JsonObject, *keys: str) -> JsonObject:
+    """Return the object at a path of keys, after creating what is missing."""
+    for key in keys:
+        parent[key] = parent.get(key) or {}
+        parent = parent[key]
+    return parent
+
+
+def _set_image(spec: JsonObject, image: images.Image) -> None:
+    _section(spec, "TaskTemplate", "ContainerSpec")["Image"] = image.reference
+    if image.platforms:
+        _section(spec, "TaskTemplate", "Placement")["Platforms"] = list(image.platforms)
+
+
+def _name_versions(spec: JsonObject, names: Mapping[FileId, str]) -> None:
+    container = _section(spec, "TaskTemplate", "ContainerSpec")
+    for kind in ("Config", "Secret"):
+        for reference in container.get(f"{kind}s") or ():
+            name = reference[f"{kind}Name"]
+            reference[f"{kind}Name"] = names.get((kind.lower(), name), name)
+
+
+def _add_pins(spec: JsonObject, additions: Additions) -> None:
+    placement = _section(spec, "TaskTemplate", "Placement")
+    if additions.pins:
+        placement["Constraints"] = [*(placement.get("Constraints") or ()), *additions.pins]
+    if additions.has_limit:
+        placement["MaxReplicas"] = 1
+    if additions.partners:
+        _section(spec, "Labels")[PARTNERS_LABEL] = ",".join(additions.partners)
+
+
+def _drop_newer_fields(spec: JsonObject, api_version: str) -> Iterator[tuple[str, int]]:
+    for path, key, first_version, engine in _NEWER_FIELDS:
+        if version_numbers(api_version) >= version_numbers(first_version):
+            continue
+        *parents, last = path.split(".")
+        holders: list[Any] = [_section(spec, "TaskTemplate", "ContainerSpec")]
+        for parent in parents:
+            found = [each[parent] for each in holders if each.get(parent)]
+            holders = found[0] if parent == "Mounts" and found else found
+        for holder in holders:
+            if holder.pop(last, None):
+                yield key, engine
+
+
+# -- Comparing
+
+
+def _compare(
+    change: ServiceChange,
+    present: SwarmService,
+    seen: Observation,
+    records: Mapping[str, SwarmNode],
+    *,
+    is_stopped: bool,
+) -> ServiceChange:
+    found = _differences(with_network_names(present.spec, seen), change.spec)
+    tasks = [task for task in seen.swarm.tasks_of(present) if task.is_active]
+    before, after = mode_of(present), mode_of(change.service)
+    if before != after:
+        found.insert(0, Difference("mode", "task", "changed", before, after))
+        return replace(change, action="replace", differences=found, restarted=tasks)
+    spec = _keep_unchanged_parts(change.spec, present, {each.part for each in found})
+    change = replace(
+        change, action="update" if found else "unchanged", spec=spec, differences=found
+    )
+    if present.is_job:
+        return _plan_job(change, tasks)
+    if is_stopped:
+        return replace(change, action="update", restarted=tasks)
+    if not found and (present.is_paused or present.is_rolled_back):
+        change = replace(change, action="update", reason="its last update has failed")
+    if _is_stuck(present, change.service, seen):
+        forced = with_force_update(spec, present.template.force_update + 1)
+        return replace(change, action="update", spec=forced, reason="none of its tasks has started")
+    # Even without our update, a task that an earlier one has not reached yet is replaced.
+    nodes = {node.id: _with_records(node, records) for node in seen.swarm.nodes}
+    restarted = [task for task in tasks if _restarts(task, change, nodes, seen)]
+    kept = [task for task in tasks if task not in restarted]
+    return replace(change, restarted=restarted, kept=kept)
+
+
+def _differences(present: JsonObject, wanted: JsonObject) -> list[Difference]:
+    found = fields.differences(present, wanted)
+    hidden = {LOGIN_LABEL, IMAGE_LABEL if any(each.name == "image" for each in found) else ""}
+    return [each for each in found if each.name.removeprefix("deploy.labels ") not in hidden]
+
+
+def _keep_unchanged_parts(
+    spec: JsonObject, present: SwarmService, changed: Collection[str]
+) -> JsonObject:
+    """The Swarm restarts tasks if a part is only written differently, such as with a default."""
+    template, old_template = spec["TaskTemplate"], present.template.data
+    if "task" not in changed:
+        placement = (
+            template["Placement"] if "placement" in changed else old_template.get("Placement")
+        )
+        template = {**old_template, "Placement": placement}
+    spec = {**spec, "TaskTemplate": {**template, "ForceUpdate": present.template.force_update}}
+    if "endpoint" not in changed:
+        spec["EndpointSpec"] = present.spec.get("EndpointSpec")
+    return spec
+
+
+def _plan_job(change: ServiceChange, active: Sequence[SwarmTask]) -> ServiceChange:
+    """A job runs in every deployment, but a run that is in progress is not begun again."""
+    if change.differences:
+        return change
+    if any(task.state in ("starting", "running") for task in active):
+        return replace(change, reason="its job is still running")
+    return replace(change, action="run")
+
+
+def _is_stuck(present: SwarmService, wanted: SwarmService, seen: Observation) -> bool:
+    """Whether a service has no task that the Swarm would ever start without a forced update.
+
+    Its restart policy may have given up. Or its tasks are pending: after any update that does not
+    replace such a task, the scheduler never assigns it (swarmkit, `noSuitableNode`).
+    """
+    tasks = seen.swarm.tasks_of(present)
+    if not tasks or not (wanted.is_global or (present.replicas and wanted.replicas)):
+        return False
+    if active := [task for task in tasks if task.is_active]:
+        return all(task.state == "pending" for task in active)
+    template = present.template
+    gives_up = template.restart_condition != "any" or template.max_restarts > 0
+    return gives_up and tasks[-1].state != "complete"
+
+
+def _with_records(node: SwarmNode, records: Mapping[str, SwarmNode]) -> SwarmNode:
+    """Return a node with the labels that it will have when the service is sent."""
+    own = {f"{LOCATION_PREFIX}{volume}": "true" for volume in records if records[volume] == node}
+    return replace(node, labels={**node.labels, **own})
+
+
+def _restarts(
+    task: SwarmTask, change: ServiceChange, nodes: Mapping[str, SwarmNode], seen: Observation
+) -> bool:
+    present, template = change.present, change.service.template
+    assert present is not None
+    if any(each.part == "endpoint" for each in change.differences):
+        return True
+    if present.is_paused and present.has_new_endpoint:
+        return task.created_at < present.update_started_at
+    if task.template.force_update != template.force_update:
+        return True
+    own, new = ({"TaskTemplate": each.data} for each in (task.template, template))
+    found = fields.differences(with_network_names(own, seen), with_network_names(new, seen))
+    if any(each.part == "task" for each in found):
+        return True
+    if not found:
+        return False
+    # The Swarm overlooks a new placement or a new login, but not both.
+    login_changed_at = str(present.labels.get(LOGIN_LABEL, "")).partition("@")[2]
+    if login_changed_at.isdecimal() and task.created_at < int(login_changed_at):
+        return True
+    return task.node_id not in nodes or not meets_constraints(template, nodes[task.node_id])
+
+
+# -- The registry login
+
+
+def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
+    """Send the user's login if the service has another one, unless that alone would restart it."""
+    present, registry = change.present, images.registry_of(change.service.template.image)
+    login = seen.logins.get(registry, "")
+    digest = on_node.keyed_digest(seen.engine.key, login.encode()) if login else ""
+    if present is None or change.action == "replace":
+        return _labelled(replace(change, login=login), digest)
+    if registry != images.registry_of(present.template.image):
+        return _labelled(replace(change, login=login or NO_LOGIN), digest)
+    label = str(present.labels.get(LOGIN_LABEL, ""))
+    if not login or label.partition("@")[0] == digest:
+        return _labelled(change, label)
+    if present.is_job and change.action == "unchanged":
+        return _labelled(change, label)
+    if not all(_tolerates_new_login(task, change) for task in change.kept):
+        return _labelled(replace(change, keeps_old_login=True), label)
+    found = [*change.differences, Difference("registry login", "service", "changed")]
+    change = replace(change, action="update", differences=found, login=login)
+    return _labelled(change, f"{digest}@{seen.engine.now:.0f}" if change.kept else digest)
+
+
+def _tolerates_new_login(task: SwarmTask, change: ServiceChange) -> bool:
+    has_same_placement = (
+        task.template.data.get("Placement") == change.spec["TaskTemplate"]["Placement"]
+    )
+    return has_same_placement and task.state in ("ready", "starting", "running")
+
+
+def _labelled(change: ServiceChange, login_label: str) -> ServiceChange:
+    if not login_label:
+        return change
+    labels = {**nested_object(change.spec, "Labels"), LOGIN_LABEL: login_label}
+    return replace(change, spec={**change.spec, "Labels": labels})

@@ -1,0 +1,54 @@
+"""Reads the user's registry logins from Docker's configuration and its credential helpers."""
+
+from __future__ import annotations
+
+import base64
+import json
+import queue
+import threading
+from collections.abc import Callable, Collection
+
+from nodeagent.core.control_characters import one_line
+
+NO_LOGIN = "e30="  # `{}`, which replaces a service's login; without any, the Engine keeps it
+HELPER_TIMEOUT_S = 60.0  # a credential helper may ask the user to unlock a keychain
+#: In the order of Docker's client: the Swarm compares a service's logins as text.
+_LOGIN_KEYS = ("username", "password", "serveraddress", "identitytoken")
+
+
+def read_logins(registries: Collection[str], warn: Callable[[str], None]) -> dict[str, str]:
+    """Return the user's login for each registry that has one, as the header `X-Registry-Auth`.
+
+    A login that cannot be read is only a warning, since the images may be public.
+    """
+    logins = {}
+    for registry in sorted(registries):
+        answers: queue.SimpleQueue[str | Exception] = queue.SimpleQueue()
+        threading.Thread(target=_read_login, args=(registry, answers), daemon=True).start()
+        try:
+            answer = answers.get(timeout=HELPER_TIMEOUT_S)
+        except queue.Empty:
+            answer = TimeoutError("its credential helper does not answer")
+        if isinstance(answer, Exception):
+            warn(one_line(f"Warning: your login for {registry} cannot be read: {answer}"))
+        elif answer:
+            logins[registry] = answer
+    return logins
+
+
+def _read_login(registry: str, answers: queue.SimpleQueue[str | Exception]) -> None:
+    import docker.auth  # slow to load
+    from docker.errors import DockerException
+
+    try:
+        found = docker.auth.load_config().resolve_authconfig(registry) or {}
+    except DockerException as error:
+        answers.put(error)
+        return
+    except (ValueError, TypeError, AttributeError, KeyError, OSError):  # their texts may quote it
+        answers.put(ValueError("Docker's config.json is damaged; run `docker login` again"))
+        return
+    values = {key.lower(): value for key, value in found.items()}
+    login = {key: values[key] for key in _LOGIN_KEYS if values.get(key)}
+    text = json.dumps(login, separators=(",", ":"), ensure_ascii=False)
+    answers.put(base64.urlsafe_b64encode(text.encode()).decode() if login else "")

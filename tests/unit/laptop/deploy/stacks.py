@@ -1,0 +1,23 @@
+"""Stacks from the content of a Compose file, through the stages read and translate."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from nodeagent.laptop.deploy.read.files import read_project
+from nodeagent.laptop.deploy.specs import StackSpecs
+from nodeagent.laptop.deploy.translate.stack import translate
+
+
+def stack_of(name: str, content) -> StackSpecs:
+    """Each volume that a service mounts is defined, unless `content` does that."""
+    mounts = [mount for each in content["services"].values() for mount in each.get("volumes", ())]
+    volumes: dict[str, object] = {
+        mount["source"]: {} for mount in mounts if mount["type"] == "volume"
+    }
+    with TemporaryDirectory() as directory:
+        path = Path(directory, "stack.yaml")
+        path.write_text(json.dumps(content | {"volumes": volumes | content.get("volumes", {})}))
+        return translate(read_project([path], {}, name=name))

@@ -1,0 +1,245 @@
+"""What the plan says about an edit of a file, and what it refuses before any change."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy.plan_output import plan_json, plan_lines
+from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
+
+RESTARTS, STAYS = "shop_web: update; its tasks restart", "shop_web: update; no task restarts"
+UNCHANGED = "shop_web: unchanged"
+OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
+
+
+def web(keys="", top=""):
+    return f"services: {{web: {{image: 'web:1', {keys}}}}}\n{top}"
+
+
+@pytest.fixture
+def swarm():
+    return SimulatedSwarm()
+
+
+def lines_for(swarm, text, **options):
+    lines = plan_lines(swarm.plan(text, **options))
+    return [line for line in lines if line.startswith(("shop_", "  "))]
+
+
+def refusal(swarm, text, **options):
+    with pytest.raises(RefusedError) as raised:
+        swarm.deploy(text, **options)
+    assert swarm.changes == []
+    return str(raised.value)
+
+
+EDITS = {
+    "nothing": ("ports: [80:80, 443:443]", "ports: [443:443, 80:80]", [UNCHANGED]),
+    "a default": ("", "stop_grace_period: 10s, deploy: {update_config: {}}", [UNCHANGED]),
+    "a zero": ("", "stop_grace_period: 0s", [RESTARTS, "  stop_grace_period: 10s → 0s"]),
+    "variables": (
+        "environment: {A: hush1, B: hush2, C: ''}",
+        "environment: {A: hush3, C: '', D: ''}",
+        [
+            RESTARTS,
+            "  environment A: changed",
+            "  environment B: removed",
+            "  environment D: added",
+        ],
+    ),
+    "a command": ("command: a hush1", "command: a hush2", [RESTARTS, "  command: changed"]),
+    "a limit": ("mem_limit: 1g", "mem_limit: 64m", [RESTARTS, "  limits.memory: 1024M → 64M"]),
+    "a port": ("", "ports: [443:443/udp]", [RESTARTS, "  ports 443:443/udp: added"]),
+    "replicas": ("", "deploy: {replicas: 3}", [STAYS, "  replicas: 1 → 3"]),
+    "a label": ("", "deploy: {labels: {a: hush}}", [STAYS, "  deploy.labels a: added"]),
+    "a constraint that is met": (
+        "",
+        "deploy: {placement: {constraints: [node.role == manager]}}",
+        [STAYS, "  constraints node.role==manager: added"],
+    ),
+    "a constraint that is not": (
+        "",
+        "deploy: {placement: {constraints: [node.role == worker]}}",
+        [RESTARTS, "  constraints node.role==worker: added"],
+    ),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_the_plan_for_an_edit_of(swarm, edit):
+    before, after, expected = EDITS[edit]
+    swarm.deploy(web(before))
+    assert lines_for(swarm, web(after)) == expected
+    assert "hush" not in json.dumps(plan_json(swarm.plan(web(after))))
+
+
+def test_a_deployment_prints_the_plan_and_sends_only_what_has_changed(swarm):
+    text = "services: {a: {image: a}, b: {image: b, user: NAME}}"
+    assert swarm.deploy(text) == [["shop_default"], ["shop_a", "shop_b"]]
+    assert swarm.deploy(text) == []
+    planned = plan_lines(swarm.plan(text.replace("NAME", "other")))
+    assert swarm.deploy(text.replace("NAME", "other")) == [["shop_b"]]
+    assert swarm.said[: len(planned)] == planned
+
+
+def test_what_only_is_written_differently_is_sent_as_the_swarm_has_it(swarm):
+    swarm.deploy(web())
+    stored = swarm.services["shop_web"]["Spec"]
+    stored["TaskTemplate"]["ContainerSpec"] |= {"DNSConfig": {}, "Isolation": "default"}
+    stored["TaskTemplate"]["ForceUpdate"] = 4
+    [change] = swarm.plan(web("deploy: {replicas: 2}")).services
+    assert (change.spec["TaskTemplate"], change.restarted) == (stored["TaskTemplate"], [])
+
+
+def test_a_changed_secret_is_named_and_keeps_the_name_that_0_5_0_gave_it(swarm):
+    swarm.deploy(web("secrets: [word]", "secrets: {word: {content: hush}}"))
+    assert lines_for(swarm, web("secrets: [word]", "secrets: {word: {content: other}}")) == [
+        RESTARTS,
+        "  secrets word: shop_word-7d6981f39417 → shop_word-6b71348ba6b3",
+    ]
+
+
+# -- Images
+
+
+@pytest.mark.parametrize(
+    ("keys", "answer", "expected"),
+    [
+        ("", OLD, [UNCHANGED]),
+        ("", NEW, [RESTARTS, "  image: web:1@sha256:111111111111 → web:1@sha256:222222222222"]),
+        ("pull_policy: missing", NEW, [UNCHANGED]),
+        ("", None, [UNCHANGED]),
+    ],
+)
+def test_an_image_changes_only_visibly(swarm, keys, answer, expected):
+    swarm.digests = {"web:1": OLD}
+    swarm.deploy(web(keys))
+    swarm.digests = {"web:1": answer} if answer else {}
+    assert lines_for(swarm, web(keys)) == expected
+
+
+@pytest.mark.parametrize(
+    ("written", "sent", "registry"),
+    [
+        ("nginx", "nginx:latest", "docker.io"),
+        ("docker.io/library/nginx:1", "nginx:1", "docker.io"),
+        ("index.docker.io/me/web", "me/web:latest", "docker.io"),
+        ("localhost:5000/library/web", "localhost:5000/library/web:latest", "localhost:5000"),
+        (f"ghcr.io/me/web@{OLD}", f"ghcr.io/me/web@{OLD}", "ghcr.io"),
+    ],
+)
+def test_an_image_has_the_name_that_dockers_client_gives_it(written, sent, registry):
+    assert (images.normalized(written), images.registry_of(written)) == (sent, registry)
+
+
+def test_a_new_login_reaches_the_swarm_unless_it_would_restart_a_task(swarm):
+    placed = web("deploy: {placement: {max_replicas_per_node: 1}}")
+    swarm.deploy(web(), logins={"docker.io": "one"})
+    assert swarm.deploy(web(), logins={"docker.io": "one"}) == swarm.deploy(web()) == []
+    assert lines_for(swarm, placed, logins={"docker.io": "two"})[:2] == [
+        "shop_web keeps its registry login, since a new one would restart it.",
+        STAYS,
+    ]
+    swarm.deploy(placed, logins={"docker.io": "two"})
+    assert swarm.logins == {"shop_web": "one"}
+    swarm.deploy(web(), logins={"docker.io": "two"})
+    assert swarm.logins == {"shop_web": "two"}
+    assert lines_for(swarm, placed)[0] == RESTARTS
+
+
+def test_a_login_does_not_follow_an_image_to_another_registry(swarm):
+    swarm.deploy(web(), logins={"docker.io": "one"})
+    swarm.deploy(web().replace("web:1", "example.com/web:1"), logins={"docker.io": "one"})
+    assert swarm.logins == {"shop_web": "e30="}
+
+
+# -- States that need an update without an edit
+
+
+@pytest.mark.parametrize("state", ["paused", "rollback_completed"])
+def test_a_failed_update_is_reset(swarm, state):
+    swarm.deploy(web())
+    swarm.services["shop_web"]["UpdateStatus"] = {"State": state}
+    assert swarm.deploy(web()) == [["shop_web"]]
+
+
+@pytest.mark.parametrize(
+    ("keys", "desired", "state", "is_forced"),
+    [
+        ("", "running", "pending", True),
+        ("restart: 'no'", "shutdown", "failed", True),
+        ("restart: 'no'", "shutdown", "complete", False),
+        ("", "running", "preparing", False),
+    ],
+)
+def test_a_service_that_would_never_start_is_forced_to(swarm, keys, desired, state, is_forced):
+    swarm.deploy(web(keys))
+    swarm.tasks[0] |= {"DesiredState": desired, "Status": {"State": state}}
+    [change] = swarm.plan(web(keys)).services
+    assert (change.action, change.service.template.force_update) == (
+        ("update", 1) if is_forced else ("unchanged", 0)
+    )
+
+
+# -- Refusals
+
+NET = "networks: [net]"
+NFS = "volumes: {data: {driver_opts: {type: nfs, o: 'addr=a,password=hush', device: ':/%s'}}}"
+MOUNT = "volumes: [{type: volume, source: data, target: /data}]"
+REFUSALS: dict[str, Any] = {
+    "docker network create --driver overlay net": web(NET, "networks: {net: {external: true}}"),
+    "docker secret create word": web("secrets: [word]", "secrets: {word: {external: true}}"),
+    "cannot change `internal`": web(NET, "networks: {net: {internal: true}}"),
+    "cannot change `driver_opts`": web(NET, "networks: {net: {driver_opts: {encrypted: ''}}}"),
+    "cannot change the subnet": web(
+        NET, "networks: {net: {ipam: {config: [subnet: 10.1.0.0/24]}}}"
+    ),
+    "overlaps that of the network proxy": web(
+        "", "networks: {default: {ipam: {config: [subnet: 10.9.0.0/16]}}}"
+    ),
+    "docker network rm left": web(NET, "networks: {net: {name: left}}"),
+    "from replicated to global": web("deploy: {mode: global}"),
+    "cannot change the secret own": web("", "secrets: {word: {name: own, content: other}}"),
+    "other `driver_opts`": web(MOUNT, NFS % "new"),
+    "blog_web publishes the port 81/tcp": web("ports: [81:80]"),
+    "demo f --prune": web("ports: [80:80]").replace("{web:", "{renamed:"),
+    "`subpath` needs Docker 26": web(MOUNT.replace("/data}", "/data, volume: {subpath: a}}")),
+}
+
+
+@pytest.mark.parametrize("words", REFUSALS)
+def test_what_an_engine_cannot_do_is_refused_before_any_change(swarm, words):
+    top = "networks: {net: {}}\nsecrets: {word: {name: own, content: hush}}"
+    swarm.deploy(web(f"{NET}, ports: [80:80]", top))
+    swarm.deploy(web("ports: [81:80]"), name="blog")
+    subnet = {"IPAM": {"Config": [{"Subnet": "10.9.1.0/24"}]}}
+    swarm.networks.append({"Id": "1", "Name": "proxy", "Scope": "swarm", **subnet})
+    swarm.networks.append({"Id": "2", "Name": "left", "Scope": "local", "Driver": "bridge"})
+    swarm.volumes.append({"Name": "shop_data", "Driver": "local", "Options": {"device": ":/old"}})
+    swarm.api_version = "1.41"
+    said = refusal(swarm, REFUSALS[words])
+    assert words in said
+    assert "hush" not in said
+
+
+def test_a_field_that_the_engine_would_drop_gets_a_warning_and_is_no_change(swarm):
+    swarm.deploy(web())
+    swarm.api_version = "1.41"
+    assert swarm.deploy(web("security_opt: [no-new-privileges]")) == []
+    assert "security_opt has no effect, because it needs Docker 25" in str(swarm.said)
+
+
+def test_a_stack_is_not_renamed_by_a_variable_that_0_5_0_ignored(swarm):
+    swarm.deploy(web())
+    assert "demo f --name shop\n" in refusal(swarm, web(), name="store", former_name="shop")
+
+
+def test_a_service_of_an_inactive_profile_is_not_pruned(swarm):
+    text = "services: {web: {image: a}, debug: {image: b, profiles: [PROFILES]}}"
+    swarm.deploy(text.replace("PROFILES", ""))
+    assert swarm.deploy(text, prune=True) == []
