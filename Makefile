@@ -78,7 +78,7 @@ docs: venv  ## build/docs/: the pages of docs/ as a site; a link that leads nowh
 schema: venv  ## write docs/node.schema.json
 	$(BIN)/nodeagent schema > docs/node.schema.json.new && mv docs/node.schema.json.new docs/node.schema.json
 
-reference: venv  ## write docs/spec.md and docs/commands.md again, from the program
+reference: venv  ## write docs/spec.md, commands.md and compose-keys.md again, from the program
 	$(BIN)/python -m tools.reference
 
 diagnose-docs: venv  ## write docs/diagnose/README.md, the list of all checks

@@ -1,4 +1,4 @@
-"""Generates the parts of docs/spec.md and docs/commands.md between BEGIN and END."""
+"""Generates the parts of spec.md, commands.md and compose-keys.md between BEGIN and END."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 from nodeagent.commands.command_table import COMMANDS, GROUPS, INTERNAL_COMMANDS, PUBLIC_COMMANDS
 from nodeagent.commands.parser import Parser, make_parser
+from nodeagent.laptop.deploy.translate.keys import KEYS, Outcome, Rule
 from nodeagent.spec import spec
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -35,6 +36,12 @@ SAFETY_OPTIONS = {
     "--plan": "Show what would be done, without changing anything.",
     "--yes": "Do not ask for confirmation. Without it, these commands ask on a terminal "
     "before a disruptive or irreversible change.",
+}
+#: The headings of docs/compose-keys.md, with the top-level keys that belong to each.
+COMPOSE_PARTS = {
+    "Top-level keys": ("", "include"),
+    "Keys of a service": ("services",),
+    "Keys of networks, volumes, configs and secrets": ("networks", "volumes", "configs", "secrets"),
 }
 
 
@@ -133,7 +140,35 @@ def keys(section: type = spec.Spec, words: str = "") -> str:
     return "\n".join((*rows, *below))
 
 
-PAGES: Mapping[str, Callable[[], str]] = {"commands.md": commands, "spec.md": keys}
+def compose_keys() -> str:
+    """Return a table for each part of a Compose file. Keys with the same rule share a row."""
+    tables = []
+    for title, prefixes in COMPOSE_PARTS.items():
+        rows = [f"## {title}\n", "| key | outcome | details |", "|---|---|---|"]
+        for pattern, rules in KEYS.items():
+            if pattern.partition(".")[0] in prefixes:
+                rows += compose_rows(pattern.removeprefix("services.*").replace(".*", ""), rules)
+        tables.append("\n".join(rows))
+    return "\n\n".join(tables)
+
+
+def compose_rows(parent: str, rules: Mapping[str, Rule]) -> Iterator[str]:
+    below = f"below `{parent.lstrip('.')}`: " if parent else ""
+    for rule in sorted(
+        dict.fromkeys(rules.values()), key=lambda it: list(Outcome).index(it.outcome)
+    ):
+        names = ", ".join(f"`{key}`" for key in sorted(rules) if rules[key] == rule)
+        details = " ".join(
+            f"{text[0].upper()}{text[1:]}." for text in (rule.text, rule.fix) if text
+        )
+        yield f"| {below}{names} | {rule.outcome.value} | {details} |"
+
+
+PAGES: Mapping[str, Callable[[], str]] = {
+    "commands.md": commands,
+    "compose-keys.md": compose_keys,
+    "spec.md": keys,
+}
 
 
 def page(name: str) -> str:

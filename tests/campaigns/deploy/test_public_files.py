@@ -1,78 +1,181 @@
-"""Reads public stack files, and compares each accepted one with Docker's own reading.
+"""Translates public and generated Compose files, with Docker's client and 0.5.0 as references.
 
-The files are not in this repository. PUBLIC_STACKS lists checkouts, separated by colons, such as
-docker/awesome-compose and ethibox/awesome-stacks. With -s, every refusal is printed.
+The public files are not in this repository. PUBLIC_STACKS lists checkouts, separated by colons,
+such as docker/awesome-compose, ethibox/awesome-stacks and Haxxnet/Compose-Examples. With -s, the
+counts and every remaining refusal are printed.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shutil
 import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
-import yaml
-from nodeagent.laptop.deploy.stack_files import DROPPED_KEYS
 
 from nodeagent.core.errors import SpecError
+from nodeagent.laptop.deploy.read.files import read_project
+from nodeagent.laptop.deploy.translate.fixes import override_file
+from nodeagent.laptop.deploy.translate.stack import examine, translate
+from nodeagent.shared.volumes.mounts import SharedStorage
+from tests.lab.rig import conda, releases
+from tests.lab.scenarios import stack_specs
+from tests.lab.scenarios.compose_files import public_checkouts, public_files
 from tests.lab.standins import docker_client
+from tests.lab.standins.recording_engine import ClientRefuses, created_by
 
-CHECKOUTS = [Path(each) for each in os.environ.get("PUBLIC_STACKS", "").split(":") if each]
-REASONS = (
-    *("is not set", "is empty", "has no image", "path on this computer", "cannot bind"),
-    *("can write to", "is not defined", "cannot be read", "client refuses"),
-)
-_DROPPED = re.compile(
-    rf"(?m)^(?:(?:name|version):.*\n|( +)(?:{'|'.join(DROPPED_KEYS)}):.*\n(?:\1[ -].*\n)*)"
-)
-
-
-def dockers_reading(file, variables):
-    """The dropped keys are cut out of the text, and bash reads `.env`."""
-    done = subprocess.run(
-        ["bash", "-c", "set -a; [ ! -e .env ] || . ./.env; docker stack config -c -"],
-        input=_DROPPED.sub("", file.read_text() + "\n"),
-        env={"PATH": os.environ["PATH"], **variables},
-        cwd=file.parent,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    return yaml.safe_load(done.stdout)["services"] if done.returncode == 0 else None
-
-
-def judge(file, variables):
-    """Return the problems; without any, the services have to be those of Docker's reading."""
-    reference = dockers_reading(file, variables)
+STACK = "app"
+_MISSING_FILE = re.compile(r"(\S+?):? (?:does not exist|cannot be read: No such)")
+#: Writes what 0.5.0 passes to Docker's client for each file that it accepts.
+COPIES_OF_0_5_0 = """
+import json, pathlib, sys
+from nodeagent.core.errors import NodeagentError
+from nodeagent.laptop.deploy.stack import read_stack
+from nodeagent.laptop.deploy.stack_files import StackFiles
+from nodeagent.machine.docker.cli import DockerCli
+for file, variables, directory in json.load(sys.stdin):
     try:
-        services = docker_client.read([file], variables).merged["services"]
+        files = read_stack(StackFiles([pathlib.Path(file)], variables), "app", DockerCli()).files
+    except NodeagentError:
+        continue
+    copies, directory = files.copies(), pathlib.Path(directory)
+    directory.mkdir()
+    (directory / "stack.yaml").write_text(copies.stack_files[0])
+    (directory / "variables.json").write_text(json.dumps(copies.variables))
+    for name, content in copies.other_files.items():
+        (directory / name).write_bytes(content)
+"""
+
+each_checkout = pytest.mark.parametrize("checkout", public_checkouts(), ids=lambda path: path.name)
+
+
+def read(paths, variables):
+    return read_project(paths, variables, name=STACK)
+
+
+def problems_of(paths, variables):
+    """Return what `deploy` refuses in a cluster whose volumes are all local."""
+    try:
+        specs = translate(read(paths, variables))
     except SpecError as error:
-        if any("client refuses" in each.message for each in error.problems):
-            assert reference is None, file
-        return error.problems
-    for each in reference.values():
-        each.pop("env_file", None)  # its variables are in `environment`
-    assert services == reference, file
-    return ()
+        return list(error.problems)
+    return list(specs.two_writers(SharedStorage(tuple(specs.external_volumes), ("/",))))
 
 
-@pytest.mark.parametrize("checkout", CHECKOUTS, ids=lambda path: path.name)
-def test_each_file_is_read_as_docker_reads_it_or_is_refused(checkout, tmp_path, monkeypatch):
-    docker_client.install(tmp_path)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    files = sorted([*checkout.glob("*/*compose.y*ml"), *checkout.glob("stacks/*.yml")])
-    counts: Counter[str] = Counter(files=len(files))
-    for file in files:
-        problems = judge(file, {})
+def variables_for(file: Path) -> dict[str, str]:
+    """Set each variable that the file needs: empty as in Compose, or else to a plausible value."""
+    variables = {"HOME": "/home/user", "PWD": str(file.parent)}
+    unset = dict.fromkeys(re.findall(r"variable (\w+) is", str(problems_of([file], variables))), "")
+    if not problems_of([file], variables | unset):
+        return variables | unset
+    for number, name in enumerate(unset):
+        is_path = re.search(r"PATH|DIR|LOCATION|STORAGE|ROOT$|FOLDER", name)
+        variables[name] = f"/srv/{name.lower()}" if is_path else str(2000 + number)
+    return variables
+
+
+def supply_files(problems, directory: Path) -> bool:
+    """Create the env files, secrets and configuration files that the user has to write."""
+    matches = [_MISSING_FILE.match(each.message) for each in problems]
+    paths = [(directory / found[1]).resolve() for found in matches if found]
+    inside = [path for path in paths if directory in path.parents]
+    for path in inside:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("# written by the user\n")
+    return bool(inside)
+
+
+def outcome(file: Path, counts: Counter[str]) -> str:
+    variables = variables_for(file)
+    needs_input = len(variables) > 2
+    try:
+        project = read([file], variables)
+    except SpecError as error:
+        print(error)
+        return "unreadable"
+    if any("has no image" in each.message for each in examine(project)[1].problems):
+        return "without images"
+    counts["with images"] += 1
+    paths = [file]
+    if examine(project)[1].fixable:
+        paths.append(file.with_name("printed-fixes.yaml"))
+        paths[1].write_text(override_file(project))
+    needs_input |= supply_files(problems_of(paths, variables), file.parent)
+    if problems := problems_of(paths, variables):
         print(*problems, sep="\n")
-        counts.update({next(r for r in REASONS if r in each.message) for each in problems})
-        counts["accepted"] += not problems
-        unset = re.findall(r"variable (\w+) is not set", str(problems))
-        if unset:
-            problems = judge(file, dict.fromkeys(unset, ""))
-            print(*(f"then {each}" for each in problems), sep="\n")
-            counts["accepted once its variables are set"] += not problems
-    print(checkout.name, dict(counts))
-    assert counts["accepted"]
+        return "refused"
+    counts["accepted, but needs variables or files from the user"] += needs_input
+    findings = examine(read(paths, variables))[1]
+    counts["accepted, but needs paths on the nodes"] += bool(findings.node_paths)
+    counts["accepted, with warnings"] += bool(findings.warnings)
+    counts["accepted, and the override removes a key"] += "!reset null" in paths[-1].read_text()
+    return "accepted with the override" if paths[1:] else "accepted as it is"
+
+
+@each_checkout
+def test_most_files_with_images_are_accepted_with_the_printed_override(checkout, tmp_path):
+    copy = shutil.copytree(checkout, tmp_path / "copy", ignore=shutil.ignore_patterns(".git"))
+    counts = Counter(files=len(public_files(copy)))
+    for file in public_files(copy):
+        counts[outcome(file, counts)] += 1
+    print(checkout.name, json.dumps(counts, indent=2, sort_keys=True))
+    assert counts["refused"] <= counts["with images"] / 10
+
+
+@each_checkout
+def test_the_specs_are_those_that_dockers_client_sends(checkout, monkeypatch):
+    compared = 0
+    for file in public_files(checkout):
+        monkeypatch.chdir(file.parent)
+        variables = variables_for(file)
+        try:
+            project = read_project([file], variables, name=STACK, env_files=[Path(os.devnull)])
+            sent = created_by(conda.docker_client(), STACK, [file], variables)
+        except (SpecError, ClientRefuses):
+            continue
+        if not project.problems:
+            found = stack_specs.differences(project, sent)
+            if "env_file" in file.read_text():  # the client keeps its quotes and comments
+                found = [line for line in found if ".ContainerSpec.Env" not in line]
+            assert found == [], file
+            compared += 1
+    print(checkout.name, f"{compared} files have the same specs")
+    assert compared
+
+
+@each_checkout
+def test_what_0_5_0_deployed_is_accepted_with_the_same_specs(checkout, tmp_path):
+    docker_client.install(tmp_path)
+    files = public_files(checkout)
+    cases = [(file, variables_for(file), tmp_path / str(n)) for n, file in enumerate(files)]
+    archive = subprocess.check_output(["git", "archive", releases.SEVENTH, "nodeagent"])
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
+    subprocess.run(
+        [sys.executable, "-c", COPIES_OF_0_5_0],
+        input=json.dumps(cases, default=str).encode(),
+        env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        cwd=tmp_path,
+        check=True,
+    )
+    compared = 0
+    for file, variables, copies in cases:
+        if not copies.exists():
+            continue
+        passed = json.loads((copies / "variables.json").read_text())
+        sent = created_by(tmp_path / "docker", STACK, [copies / "stack.yaml"], passed)
+        project = read([file], variables)
+        translate(project)
+        assert stack_specs.differences(project, sent) == [], file
+        compared += 1
+    print(checkout.name, f"{compared} files of 0.5.0 have the same specs")
+    assert compared
+
+
+@pytest.mark.parametrize("seed", range(3, 200))
+def test_the_specs_of_a_generated_file_are_those_that_dockers_client_sends(seed, tmp_path):
+    assert stack_specs.compare(stack_specs.generate(seed), tmp_path) == []

@@ -66,7 +66,7 @@ def container_spec(service: Entry) -> JsonObject:
 def _image(service: Entry) -> str:
     image = service["image"]
     if not image:
-        if image.is_set or not image.is_written:
+        if not image.is_reported:
             built = ", and deploy does not build one" * ("build" in service)
             hint = f"push an image to a registry, and write `image: REGISTRY/{service.key}:TAG`"
             service.refuse(f"has no image{built}", hint)

@@ -31,6 +31,7 @@ class Findings:
     fixable: dict[Entry, Problem] = field(default_factory=dict)
     warnings: list[Problem] = field(default_factory=list)
     ignored_keys: set[str] = field(default_factory=set)
+    node_paths: set[str] = field(default_factory=set)  # of bind mounts; Compose would create them
     notes: list[str] = field(default_factory=list)
 
 
@@ -79,8 +80,13 @@ class Entry:
 
     @property
     def is_written(self) -> bool:
-        """Whether a file has the key. If so and it is not set, its problem is already reported."""
+        """Whether a file has the key. A default is not written, and an empty value is not set."""
         return self.keys in self.project.places
+
+    @property
+    def is_reported(self) -> bool:
+        """Whether the value seems to be missing because of a problem, such as an unset variable."""
+        return self.is_written and not self.is_set and bool(self.project.problems)
 
     @property
     def label(self) -> str:
@@ -141,7 +147,7 @@ class Entry:
     def resource(self, section: str, key: str) -> Entry | None:
         """Return the top-level resource to which this entry refers."""
         defined = self.root[section]
-        if key in defined or defined[key].is_written:
+        if key in defined or defined[key].is_reported:
             return defined[key]
         value = "{file: PATH}" if section in ("configs", "secrets") else "{}"
         hint = f"write `{section}: {{{key}: {value}}}` at the top level"

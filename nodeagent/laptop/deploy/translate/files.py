@@ -14,6 +14,7 @@ DEFAULT_MODE = 0o444
 # swarmkit, manager/controlapi/{common,config}.go and api/validation/secrets.go
 MAX_NAME_LENGTH = 64
 MAX_BYTES = {"config": 1000 * 1024 - 1, "secret": 500 * 1024 - 1}
+_SOURCES = ("file", "content", "environment", "external")
 _NAME = re.compile(r"[A-Za-z0-9]([\w.-]*[A-Za-z0-9])?", re.ASCII)
 
 
@@ -22,7 +23,7 @@ def references(service: Entry, kind: FileKind) -> Iterator[tuple[Entry, JsonObje
     for item in service[f"{kind}s"]:
         source = item["source"].value
         if not source:
-            if not item["source"].is_written or item["source"].is_set:
+            if not item["source"].is_reported:
                 item.refuse(f"a {kind} has no source")
             continue
         file = item.resource(f"{kind}s", source)
@@ -56,7 +57,7 @@ def file_specs(root: Entry, kind: FileKind, used: Collection[str]) -> Iterator[F
             _check(file, kind, content, is_versioned=is_versioned)
             spec = _spec(file)
             yield FileSpec(kind, file.key, file.place, name, spec, content or b"", is_versioned)
-        elif not any(file[key].is_written for key in ("file", "content", "environment")):
+        elif not any(file[key] or file[key].is_reported for key in _SOURCES):
             file.refuse("has no content", "add file, content, environment or `external: true`")
 
 

@@ -29,15 +29,17 @@ _DATABASE_FILE = re.compile(
 )
 _PLAIN_KEY = re.compile(r"(?!(y|n|yes|no|on|off|true|false|null)$)[a-z][a-z0-9_.-]*")
 
+LocalMounts = Sequence[tuple[Entry, LocalPath]]  # of all services
 Tree = dict[str, Any]  # keys of the file; a leaf is a list of lines, with the key's own line
 
 
 def override_file(project: Project) -> str:
     """Return the file. Of the project's values it contains only paths and ports."""
     _, findings = examine(project)
+    every = list(_local_mounts(Entry(project, findings, (), project.model)))
     tree: Tree = {}
     for entry, problem in findings.fixable.items():
-        _add_fix(tree, entry, problem)
+        _add_fix(tree, entry, problem, every)
     paths = " ".join(shlex.quote(str(path)) for path in project.paths)
     lines = [
         *_comment(
@@ -47,7 +49,8 @@ def override_file(project: Project) -> str:
         one_line(f"#   nodeagent deploy DIR {paths} {FILE_NAME}"),
         *(_render(tree) if tree else ["", "# No changes.", "services: {}"]),
     ]
-    remaining = [each for each in findings.problems if each not in findings.fixable.values()]
+    fixed = set(findings.fixable.values())
+    remaining = [each for each in findings.problems if each not in fixed]
     if remaining:
         lines += ["", "# An override file cannot fix these problems:"]
     for problem in remaining:
@@ -55,22 +58,24 @@ def override_file(project: Project) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _add_fix(tree: Tree, entry: Entry, problem: Problem) -> None:
+def _add_fix(tree: Tree, entry: Entry, problem: Problem, every: LocalMounts) -> None:
     keys = [key for key in entry.keys if isinstance(key, str)]
     parent = tree
     for key in keys[:-1]:
         parent = parent.setdefault(key, {})
     if keys[2:] == ["ports"]:
-        parent["ports"] = list(_ports(entry.root["services"][keys[1]]["ports"]))
+        parent["ports"] = parent.get("ports") or list(
+            _ports(entry.root["services"][keys[1]]["ports"])
+        )
     elif keys[2:] == ["volumes"]:
         local = local_paths.local_path(entry)
-        lines, volume = _replace_mount(entry, local)
+        lines, volume = _replace_mount(entry, local, every)
         parent.setdefault("volumes", ["volumes:"]).extend(f"  {line}" for line in lines)
         if volume and volume not in entry.root["volumes"]:
             definition = [*_comment(f"For {local.portable}"), f"{_key(volume)}: {{}}"]
             tree.setdefault("volumes", {})[volume] = definition
     else:
-        comment = _comment(f"Removed, because {problem.message}.")
+        comment = _comment(f"Removed: {problem.message}.")
         parent[keys[-1]] = [*comment, f"{_key(keys[-1])}: !reset null"]
 
 
@@ -100,7 +105,7 @@ def _ports(ports: Entry) -> Iterator[str]:
 # -- Mounts. An item replaces the service's mount that has the same target.
 
 
-def _replace_mount(mount: Entry, local: LocalPath) -> tuple[list[str], str]:
+def _replace_mount(mount: Entry, local: LocalPath, every: LocalMounts) -> tuple[list[str], str]:
     """Return the items of `volumes`, and the key of the volume that they need, if any."""
     target = mount["target"].value
     if local.kind is not Kind.DIRECTORY:
@@ -110,17 +115,21 @@ def _replace_mount(mount: Entry, local: LocalPath) -> tuple[list[str], str]:
             text += " The file does not exist yet: create it before you deploy."
         return [*_comment(text), _item("bind", local.portable, target, is_read_only=True)], ""
     found = _files_in(local.path)
-    if mount["read_only"] and found and _can_be_configs(local.path, found):
+    is_written = any(_overlap(local.path, it.path) for other, it in every if not other["read_only"])
+    if not is_written and found and _can_be_configs(local.path, found):
         return list(_directory_as_configs(local, target, found)), ""
 
     lines = _comment(f"The volume {local.key} replaces {local.portable}, and starts empty.")
-    lines += _nesting(mount, local)
+    if inner := sorted({it.portable for _, it in every if local.path in it.path.parents}):
+        lines += _comment(f"It does not contain what is mounted separately: {', '.join(inner)}.")
     has_files = found != []
-    if has_files:
+    is_read_only = bool(mount["read_only"])
+    has_writer = any(it.path == local.path and not other["read_only"] for other, it in every)
+    if has_files and not (is_read_only and has_writer):  # the writer's comment explains it
         lines += _how_to_copy(mount, local, found)
-    if has_files and mount["read_only"]:
-        lines += _comment("The mount is no longer read-only, so that you can copy the files.")
-    is_read_only = bool(mount["read_only"]) and not has_files
+        if is_read_only:
+            lines += _comment("The mount is no longer read-only, so that you can copy the files.")
+            is_read_only = False
     return [*lines, _item("volume", local.key, target, is_read_only=is_read_only)], local.key
 
 
@@ -153,14 +162,14 @@ def _directory_as_configs(local: LocalPath, target: str, found: Sequence[Path]) 
         yield _item("bind", f"{local.portable}/{path}", inner, is_read_only=True)
 
 
-def _nesting(mount: Entry, local: LocalPath) -> list[str]:
-    """Return a comment if the directory is inside another one that a service mounts."""
-    for other in mount.findings.fixable:
-        if other.keys[2:3] == ("volumes",):
-            outer = local_paths.local_path(other)
-            if outer.path in local.path.parents:
-                return _comment(f"Services that mount {outer.portable} no longer see its files.")
-    return []
+def _local_mounts(root: Entry) -> Iterator[tuple[Entry, LocalPath]]:
+    for service in root["services"]:
+        for mount in filter(local_paths.is_local, service["volumes"]):
+            yield mount, local_paths.local_path(mount)
+
+
+def _overlap(first: Path, second: Path) -> bool:
+    return first.is_relative_to(second) or second.is_relative_to(first)
 
 
 def _how_to_copy(mount: Entry, local: LocalPath, found: Sequence[Path] | None) -> list[str]:

@@ -145,6 +145,7 @@ _SERVICE = {
     "use_api_socket": _refused(
         "a Swarm cannot pass on your Docker login", "mount /var/run/docker.sock instead"
     ),
+    "volume_driver": _refused("it is obsolete", "write driver in the top-level volume instead"),
     "uts": _refused(_NO_NAMESPACE, 'write `hostname: "{{.Node.Hostname}}"` instead'),
 }
 
@@ -247,6 +248,8 @@ _OPEN_MAPPINGS = (
     *("services.*.configs.*", "services.*.secrets.*", "services.*.volumes.*.bind"),
     *("services.*.volumes.*.tmpfs", "services.*.volumes.*.volume"),
 )
+#: Without these keys, a service would not run or would keep its data elsewhere.
+_ESSENTIAL = ("provider", "volume_driver")
 
 
 def check_keys(entry: Entry, pattern: str = "") -> None:
@@ -278,7 +281,7 @@ def _report(entry: Entry, rule: Rule) -> None:
     if rule.outcome is Outcome.REFUSED:
         is_in_list = any(isinstance(key, int) for key in entry.keys)  # `!reset` cannot reach it
         message = f"{entry.label} cannot be deployed: {rule.text}"
-        entry.refuse(message, rule.fix, is_fixable=not is_in_list and entry.key != "provider")
+        entry.refuse(message, rule.fix, is_fixable=not is_in_list and entry.key not in _ESSENTIAL)
     elif rule.outcome is Outcome.WARNING:
         entry.warn(f"{entry.label} has no effect: {rule.text}", rule.fix)
     elif entry.is_written and entry.key != "version":

@@ -15,6 +15,7 @@ from nodeagent.machine.model import JsonObject
 SHARED_MEMORY = "/dev/shm"
 _PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]+", re.ASCII)  # moby, daemon/names/names.go
+_SYSTEM_PATH = re.compile(r"/(dev|etc|lib|proc|run|sys|tmp|usr|var/(run|log|lib/docker)|)(/|$)")
 _TMPFS_DEFAULTS = ("", "rw", "noexec", "nosuid", "nodev", "defaults", "relatime")
 
 
@@ -24,7 +25,7 @@ def file_system(service: Entry) -> tuple[JsonObject, list[FileSpec]]:
     mounts, local_files = [], []
     for mount in service["volumes"]:
         target = mount["target"]
-        if not target.is_set and target.is_written:
+        if target.is_reported:
             continue
         if not (target.value or "").startswith("/"):
             mount.refuse("the target of a mount must be an absolute path")
@@ -101,8 +102,10 @@ def _volume_fields(mount: Entry) -> JsonObject:
 
 def _bind_fields(mount: Entry) -> JsonObject:
     source, recursive = mount["source"], mount["bind"]["recursive"]
-    if not (source.value or "").startswith("/") and (source.is_set or not source.is_written):
+    if not (source.value or "").startswith("/") and not source.is_reported:
         mount.refuse("the source of a bind mount must be an absolute path on the nodes")
+    elif source and not _SYSTEM_PATH.match(source.value):
+        mount.findings.node_paths.add(source.value)
     if recursive.value in ("writable", "readonly"):
         recursive.warn(f"`recursive: {recursive.value}` has no effect: a Swarm cannot apply it")
     options = fields(

@@ -15,7 +15,8 @@ ENGINE_NETWORKS = ("host", "bridge", "none", "default")  # they have no aliases
 _LOCAL_DRIVERS = ("host", "none", "null", "macvlan", "ipvlan")
 _BRIDGE_OPTIONS = "com.docker.network.bridge."
 
-TakenPorts = dict[tuple[int, str], tuple[str, str]]  # by port and protocol: the service and mode
+#: By published port and protocol: the service, and its spec of the port.
+TakenPorts = dict[tuple[int, str], tuple[str, JsonObject]]
 
 # -- Networks
 
@@ -150,7 +151,7 @@ def endpoint_spec(service: Entry, taken: TakenPorts) -> JsonObject:
             if mode == "dnsrr" and spec["PublishMode"] == "ingress":
                 message = "a service with `endpoint_mode: dnsrr` cannot publish an ingress port"
                 port.refuse(message, "give the port `mode: host`, or remove endpoint_mode")
-            if "PublishedPort" not in spec or _take(port, spec, taken, specs):
+            if "PublishedPort" not in spec or _take(port, spec, taken):
                 specs.append(spec)
     specs.sort(
         key=lambda spec: (spec.get("PublishedPort", 0), spec["TargetPort"], spec["Protocol"])
@@ -196,20 +197,15 @@ def _port_specs(port: Entry) -> Iterator[JsonObject]:
         yield spec | fields(PublishedPort=number or None)
 
 
-def _take(
-    port: Entry,
-    spec: JsonObject,
-    taken: TakenPorts,
-    own: list[JsonObject],
-) -> bool:
+def _take(port: Entry, spec: JsonObject, taken: TakenPorts) -> bool:
     """Claim a published port. Several services may have it only if all use `mode: host`."""
-    key = (spec["PublishedPort"], spec["Protocol"])
-    service, mode = str(port.keys[1]), spec["PublishMode"]
-    other, other_mode = taken.get(key, (None, None))
-    taken[key] = (service, mode)
-    if other is None or (other != service and mode == other_mode == "host"):
-        return True
-    if spec not in own or other != service:  # the same port may be listed for IPv4 and for IPv6
+    key, service = (spec["PublishedPort"], spec["Protocol"]), str(port.keys[1])
+    other, others_spec = taken.get(key, ("", {}))
+    taken[key] = (service, spec)
+    if (other, others_spec) == (service, spec):  # listed for IPv4 and for IPv6
+        return False
+    are_on_host = spec["PublishMode"] == others_spec.get("PublishMode") == "host"
+    if other and (other == service or not are_on_host):
         message = f"port {key[0]}/{key[1]} is already published by service {other}"
         port.refuse(message, "publish another port")
-    return False
+    return True

@@ -10,6 +10,9 @@ from nodeagent.machine.model import JsonObject
 
 JOB_ATTEMPTS = 3  # restarts of an awaited service with `on-failure`, so that the wait ends
 MODES = ("replicated", "global", "replicated-job", "global-job")
+#: Compose also accepts the values of `restart` as a condition.
+_CONDITIONS = {"any": "any", "on-failure": "on-failure", "none": "none"}
+_CONDITIONS |= {"always": "any", "unless-stopped": "any", "no": "none"}
 # swarmkit, manager/controlapi/service.go and manager/constraint/constraint.go
 MIN_MEMORY_BYTES = 4 << 20
 MIN_NANO_CPUS = 10**6
@@ -58,8 +61,9 @@ def update_config(config: Entry) -> JsonObject | None:
 def restart_policy(service: Entry, *, is_implied_job: bool) -> JsonObject | None:
     policy = service["deploy"]["restart_policy"]
     if policy.is_set:
+        condition = policy["condition"].choice(_CONDITIONS)
         spec: JsonObject | None = fields(
-            Condition=policy["condition"].choice(("any", "on-failure", "none")),
+            Condition=_CONDITIONS.get(condition or ""),
             Delay=policy["delay"].nanoseconds(),
             MaxAttempts=policy["max_attempts"].number(),
             Window=policy["window"].nanoseconds(),

@@ -131,6 +131,9 @@ def _notes(findings: Findings) -> list[str]:
     if findings.ignored_keys:
         keys = ", ".join(sorted(findings.ignored_keys))
         notes.insert(0, f"Ignoring keys that have no effect in a Swarm: {keys}.")
+    if findings.node_paths:
+        paths = ", ".join(sorted(findings.node_paths))
+        notes.append(f"A Swarm does not create these paths, so the nodes must have them: {paths}.")
     return notes
 
 

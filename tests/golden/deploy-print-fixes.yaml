@@ -1,0 +1,62 @@
+# Changes that a Swarm needs. Read them, save them as swarm.yaml, and pass
+# that file last. Do not name it compose.override.yaml, which Compose
+# would load too.
+#   nodeagent deploy DIR compose.yaml swarm.yaml
+
+services:
+  web:
+    # Removed: cpu_shares cannot be deployed: a Swarm can only limit or
+    # reserve a number of CPUs.
+    cpu_shares: !reset null
+    volumes:
+      # The volume uploads-1e7611 replaces ./uploads, and starts empty.
+      # It does not contain what is mounted separately: ./uploads/empty.
+      # The files in ./uploads are NOT copied.
+      # If the service needs them to start, add them to its image instead.
+      # Otherwise copy them after you have deployed, unless they belong to a
+      # database:
+      #   tar -C uploads -cf - . |
+      #     nodeagent exec DIR shop_web -- tar -C /data -xf -
+      - "uploads-1e7611:/data"
+      # ./site.conf is now read-only, so that it is deployed as a config. The
+      # service cannot change it.
+      - "./site.conf:/etc/site.conf:ro"
+      # ~/.netrc is now read-only, so that it is deployed as a config. The
+      # service cannot change it.
+      - "~/.netrc:/root/.netrc:ro"
+      # ./conf.d becomes an empty directory with a config for each of its files.
+      # If you add a file, add it here too.
+      - {"type": "tmpfs", "target": "/etc/conf.d"}
+      - "./conf.d/a:/etc/conf.d/a:ro"
+      - "./conf.d/b/c:/etc/conf.d/b/c:ro"
+    # 127.0.0.1:9000:9000 is removed, because a Swarm would publish it on all
+    # addresses. Other services still reach the port.
+    # This list replaces the service's ports, so edit them here from now on.
+    ports: !override
+      - "443:443/udp"
+      - {"target": 22, "published": "2222", "protocol": "tcp", "mode": "host"}
+  db:
+    volumes:
+      # The volume postgres-822665 replaces ./postgres, and starts empty.
+      # The files in ./postgres are NOT copied.
+      # They seem to include a database, whose files must not be copied while it
+      # runs. Dump it, deploy, and load the dump with `nodeagent exec`: see
+      # "Import an existing database" in the manual's page about deploy.
+      - "postgres-822665:/var/lib/postgresql/data"
+      # The volume uploads-1e7611 replaces ./uploads, and starts empty.
+      # It does not contain what is mounted separately: ./uploads/empty.
+      - "uploads-1e7611:/uploads:ro"
+      # The volume uploads-empty-7dafa0 replaces ./uploads/empty, and starts
+      # empty.
+      - "uploads-empty-7dafa0:/empty:ro"
+    # 127.0.0.1:5432:5432 is removed, because a Swarm would publish it on all
+    # addresses. Other services still reach the port.
+    ports: !reset []
+
+volumes:
+  # For ./uploads
+  uploads-1e7611: {}
+  # For ./postgres
+  postgres-822665: {}
+  # For ./uploads/empty
+  uploads-empty-7dafa0: {}

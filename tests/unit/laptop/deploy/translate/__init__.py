@@ -1,0 +1,1 @@
+"""Tests of the translation of a Compose project into the Engine's specs."""
