@@ -19,6 +19,11 @@ _IMAGE = re.compile(
     re.ASCII,
 )
 _SWARM_TEMPLATE = re.compile(r"""\{\{(-?\s*["`]|[^{}]*\.(Service|Node|Task)\b)""")
+_TEMPLATE_FIELDS = {  # swarmkit, template/context.go
+    "Service": ("ID", "Name", "Labels"),
+    "Node": ("ID", "Hostname", "Platform"),
+    "Task": ("ID", "Name", "Slot"),
+}
 _HEALTH_DURATIONS = {"interval": "Interval", "timeout": "Timeout"}
 _HEALTH_DURATIONS |= {"start_period": "StartPeriod", "start_interval": "StartInterval"}
 _MIN_HEALTH_DURATION_NS = 10**6
@@ -39,7 +44,7 @@ def container_spec(service: Entry) -> JsonObject:
         Labels=service["labels"].stack_labels(),
         Command=_entrypoint(service),
         Args=service["command"].value,
-        Hostname=service["hostname"].value,
+        Hostname=_expanded_by_swarm(service["hostname"]) if service["hostname"] else None,
         Env=sorted(map(_variable, service["environment"])),
         Dir=service["working_dir"].value,
         User=service["user"].value,
@@ -47,7 +52,7 @@ def container_spec(service: Entry) -> JsonObject:
         Privileges=_privileges(service["security_opt"]),
         Init=service["init"].value,
         StopSignal=service["stop_signal"].value,
-        StopGracePeriod=service["stop_grace_period"].nanoseconds(),
+        StopGracePeriod=service["stop_grace_period"].nanoseconds(is_signed=True),
         TTY=service["tty"].value or None,
         OpenStdin=service["stdin_open"].value or None,
         ReadOnly=service["read_only"].value or None,
@@ -96,13 +101,19 @@ def _entrypoint(service: Entry) -> list[str] | None:
 
 
 def _variable(variable: Entry) -> str:
-    """Return `NAME=value`. A Swarm refuses a value with `{{` unless it is one of its templates."""
-    if not variable.is_set:
-        return variable.key
-    value = str(variable.value)
-    if not _SWARM_TEMPLATE.search(value):
-        value = value.replace("{{", '{{"{{"}}')
-    return f"{variable.key}={value}"
+    return f"{variable.key}={_expanded_by_swarm(variable)}" if variable.is_set else variable.key
+
+
+def _expanded_by_swarm(entry: Entry) -> str:
+    """Return a text in which a Swarm expands templates. It refuses any other use of `{{`."""
+    text = str(entry.value)
+    if not _SWARM_TEMPLATE.search(text):
+        return text.replace("{{", '{{"{{"}}')
+    for parent, name in re.findall(r"\{\{[^{}\"`]*\.(Service|Node|Task)\.(\w+)", text):
+        if name not in _TEMPLATE_FIELDS[parent]:
+            hint = f".{parent} has {', '.join(_TEMPLATE_FIELDS[parent])}"
+            entry.refuse(f"{entry.label} has a template with an unknown field", hint)
+    return text
 
 
 def _capabilities(listed: Entry) -> set[str]:

@@ -115,11 +115,14 @@ class Entry:
 
     # -- Values. Each method refuses what the Engine would refuse, and then returns None.
 
-    def choice(self, allowed: Collection[str]) -> str | None:
-        if not self.value or self.value in allowed:
-            return self.value or None
-        hint = did_you_mean(str(self.value), allowed) or f"write one of {', '.join(allowed)}"
-        self.refuse(f"{self.label} has an unknown value", hint)
+    def choice(self, allowed: Collection[str], *, is_lenient: bool = False) -> str | None:
+        """`is_lenient` means that the Engine uses its default in place of an unknown value."""
+        word = str(self.value or "").lower()
+        if not word or word in allowed:
+            return word or None
+        hint = did_you_mean(word, allowed) or f"write one of {', '.join(allowed)}"
+        report = self.warn if is_lenient else self.refuse
+        report(f"{self.label} has an unknown value", hint)
         return None
 
     def number(self, least: int = 0, most: int = MAX_NUMBER) -> int | None:
@@ -131,15 +134,16 @@ class Entry:
         self.refuse(f"{self.label} must be {limit}")
         return None
 
-    def nanoseconds(self) -> int | None:
+    def nanoseconds(self, *, is_signed: bool = False) -> int | None:
         """Convert a duration such as `1m30s`."""
         if self.value is None:
             return None
-        if self.value.startswith("-"):
+        sign = -1 if self.value.startswith("-") else 1
+        if sign < 0 and not is_signed:
             self.refuse(f"{self.label} cannot be negative")
             return None
         parts = re.findall(r"([\d.]+)([nuµm]?s|m|h)", self.value)
-        return int(sum(Decimal(number) * _NANOSECONDS[unit] for number, unit in parts))
+        return sign * int(sum(Decimal(number) * _NANOSECONDS[unit] for number, unit in parts))
 
     def stack_labels(self) -> JsonObject:
         return {**(self.value or {}), STACK_LABEL: self.project.name}

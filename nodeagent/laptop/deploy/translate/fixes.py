@@ -147,8 +147,9 @@ def _files_in(directory: Path) -> list[Path] | None:
 
 
 def _can_be_configs(directory: Path, found: Sequence[Path]) -> bool:
-    kinds = (local_paths.kind_of(directory / path, "") for path in found)
-    return len(found) <= MAX_FILES and all(kind is Kind.SMALL_FILE for kind in kinds)
+    if len(found) > MAX_FILES or not all(str(path).isprintable() for path in found):
+        return False
+    return all(local_paths.kind_of(directory / path, "") is Kind.SMALL_FILE for path in found)
 
 
 def _directory_as_configs(local: LocalPath, target: str, found: Sequence[Path]) -> Iterator[str]:
@@ -233,4 +234,5 @@ def _key(key: str) -> str:
 
 
 def _yaml(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False).replace("$", "$$")
+    text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)

@@ -69,7 +69,9 @@ def local_path(mount: Entry) -> LocalPath:
 def kind_of(path: Path, target: str) -> Kind:
     try:
         status = path.stat()
-    except (OSError, ValueError):
+    except ValueError:  # it has a null byte
+        return Kind.OTHER
+    except OSError:
         # A directory may have a dot in its name too, but then its target rarely has one.
         names = (path.name, os.path.basename(target))
         is_file = all(map(_FILE_NAME.fullmatch, names)) and any(map(_FILE_SUFFIX.fullmatch, names))

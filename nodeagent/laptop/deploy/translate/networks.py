@@ -135,10 +135,7 @@ def _address_pool(pool: Entry) -> JsonObject:
 
 def endpoint_spec(service: Entry, taken: TakenPorts) -> JsonObject:
     """Return a service's `EndpointSpec`, and add its published ports to `taken`."""
-    entry = service["deploy"]["endpoint_mode"]
-    mode = (entry.value or "").lower()
-    if mode not in ("vip", "dnsrr"):
-        entry.choice(("vip", "dnsrr"))
+    mode = service["deploy"]["endpoint_mode"].choice(("vip", "dnsrr"))
     if _is_on_host(service) and service["ports"]:
         note = f"Service {service.key} is on its node's network, so its ports are not published."
         service.findings.notes.append(note)
@@ -189,9 +186,9 @@ def _port_specs(port: Entry) -> Iterator[JsonObject]:
         return
     spec = fields(
         Name=port["name"].value,
-        Protocol=port["protocol"].choice(("tcp", "udp", "sctp")) or "tcp",
+        Protocol=port["protocol"].choice(("tcp", "udp", "sctp"), is_lenient=True) or "tcp",
         TargetPort=port["target"].number(most=MAX_PORT) or 0,
-        PublishMode=port["mode"].choice(("ingress", "host")) or "ingress",
+        PublishMode=port["mode"].choice(("ingress", "host"), is_lenient=True) or "ingress",
     )
     for number in range(first, last + 1):
         yield spec | fields(PublishedPort=number or None)

@@ -22,7 +22,7 @@ _CONSTRAINT = re.compile(
 
 
 def is_job(service: Entry) -> bool:
-    return service["deploy"]["mode"].value in ("replicated-job", "global-job")
+    return service["deploy"]["mode"].choice(MODES) in ("replicated-job", "global-job")
 
 
 def mode(service: Entry, *, is_implied_job: bool) -> JsonObject:
@@ -44,14 +44,13 @@ def update_config(config: Entry) -> JsonObject | None:
     """Translate `update_config` or `rollback_config`."""
     if not config.is_set:
         return None
-    actions = ["pause", "continue"] + ["rollback"] * (config.key == "update_config")
     ratio = config["max_failure_ratio"]
     if ratio and not 0 <= ratio.value <= 1:
         ratio.refuse(f"{ratio.label} must be between 0 and 1")
     return fields(
         Parallelism=config["parallelism"].number() if config["parallelism"].is_set else 1,
         Delay=config["delay"].nanoseconds() or None,
-        FailureAction=config["failure_action"].choice(actions),
+        FailureAction=config["failure_action"].choice(("pause", "continue", "rollback")),
         Monitor=config["monitor"].nanoseconds() or None,
         MaxFailureRatio=ratio.value or 0,
         Order=config["order"].choice(("stop-first", "start-first")),

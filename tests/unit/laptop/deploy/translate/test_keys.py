@@ -45,7 +45,7 @@ def test_keys_that_cannot_matter_share_one_note():
         *("networks: {default: {ipv4_address: 10.0.0.5}}", "tmpfs: ['/run:uid=1']", "tmpfs: run"),
         *("restart: sometimes", "dns: example.com", "depends_on: [nothing]", "entrypoint: []"),
         *("volumes: [{type: bind, source: /a, target: /a, bind: {odd: 1}}]", "shm_size: much"),
-        "healthcheck: {test: [curl]}",
+        *("healthcheck: {test: [curl]}", "ports: [{target: 1, mode: hots}]"),
     ],
 )
 def test_what_dockers_client_ignored_gets_a_warning_with_its_line(keys):
