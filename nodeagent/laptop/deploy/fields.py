@@ -7,6 +7,7 @@ compared too, under the Engine's name for it.
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
 
@@ -47,6 +48,10 @@ def short_image(image: str) -> str:
 
 def _mount(mount: JsonObject) -> str:
     return str(mount.get("Source") or mount.get("Type")) + ":ro" * bool(mount.get("ReadOnly"))
+
+
+def _target(mount: JsonObject) -> str:
+    return posixpath.normpath(str(mount.get("Target", "")))
 
 
 def _ulimit(limit: JsonObject) -> str:
@@ -108,7 +113,7 @@ _CONTAINER_RULES = {
     "StopGracePeriod": _Rule("stop_grace_period", _duration, 10 * _SECOND_NS),
     "Isolation": _Rule("isolation", str, "default"),
     "OomScoreAdj": _Rule("oom_score_adj", str),
-    "Mounts": _Rule("volumes", _mount, item=lambda mount: mount.get("Target", "")),
+    "Mounts": _Rule("volumes", _mount, item=_target, rest=lambda mount: mount | {"Target": ""}),
     "Secrets": _Rule(
         "secrets", lambda each: each["SecretName"], item=_file_path, rest=_file_without_path
     ),

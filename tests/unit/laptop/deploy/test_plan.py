@@ -96,6 +96,14 @@ def test_what_only_is_written_differently_is_sent_as_the_swarm_has_it(swarm):
     assert (change.spec["TaskTemplate"], change.restarted) == (stored["TaskTemplate"], [])
 
 
+def test_a_slash_after_the_target_of_a_mount_restarts_nothing(swarm):
+    text = web("volumes: ['/etc/ssl:/ssl/:ro']")
+    swarm.deploy(text)
+    [mount] = swarm.services["shop_web"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    mount["Target"] = "/ssl/"  # as Docker's client sends it
+    assert [change.action for change in swarm.plan(text).services] == ["unchanged"]
+
+
 def test_a_changed_secret_is_named_and_keeps_the_name_that_0_5_0_gave_it(swarm):
     swarm.deploy(web("secrets: [word]", "secrets: {word: {content: hush}}"))
     assert lines_for(swarm, web("secrets: [word]", "secrets: {word: {content: other}}")) == [
