@@ -179,6 +179,8 @@ def _ours(project: Project) -> Created:
             service.pop(key, None)
         if service.get("entrypoint") == []:
             del service["entrypoint"]
+        for port in service.get("ports", ()):
+            port.pop("host_ip", None)  # we refuse it, and the client publishes the port anyway
         for mount in service.get("volumes", ()):
             mount.get("tmpfs", {}).pop("mode", None)
             mount.get("bind", {}).pop("recursive", None)

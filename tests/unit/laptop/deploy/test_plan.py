@@ -97,7 +97,7 @@ def test_what_only_is_written_differently_is_sent_as_the_swarm_has_it(swarm):
 
 
 def test_a_slash_after_the_target_of_a_mount_restarts_nothing(swarm):
-    text = web("volumes: ['/etc/ssl:/ssl/:ro']")
+    text = web("volumes: [{type: bind, source: /etc/ssl, target: /ssl, read_only: true}]")
     swarm.deploy(text)
     [mount] = swarm.services["shop_web"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"]
     mount["Target"] = "/ssl/"  # as Docker's client sends it
