@@ -41,6 +41,8 @@ GROUPS = {
     },
     "change a cluster": {
         "deploy": Command("deploy", "deploy a stack file, and wait until its services are up"),
+        "rollback": Command("rollback", "return a stack to its previous release"),
+        "undeploy": Command("undeploy", "remove a stack, and on request its volumes"),
         "push": Command("push", "apply the settings in the cluster directory to all nodes"),
         "add": Command("add", "add a machine to a cluster, over SSH"),
         "remove": Command(

@@ -33,8 +33,7 @@ def add_to(commands: Any) -> None:
     )
     parser.add_argument("--name", metavar="STACK", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = f"wait at most S seconds for the services (default: {TIMEOUT_S:g})"
-    parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
+    add_timeout_option(parser)
     about = "remove the stack's services that are no longer in the file, before others start"
     parser.add_argument("--prune", action="store_true", help=about)
     about = "also deploy the services of this profile; can be repeated"
@@ -46,6 +45,19 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--json", action="store_true", help="with --plan: print JSON")
     about = "print an override file that replaces what a Swarm cannot do, such as mounting ./data"
     parser.add_argument("--print-fixes", action="store_true", help=about)
+
+
+def add_timeout_option(parser: argparse.ArgumentParser) -> None:
+    about = f"wait at most S seconds for the services (default: {TIMEOUT_S:g})"
+    parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
+
+
+def logins_for(stack: StackSpecs, cluster: RemoteCluster) -> dict[str, str]:
+    from nodeagent.laptop.deploy.images import registry_of
+    from nodeagent.machine.docker.logins import read_logins
+
+    registries = {registry_of(each.service.template.image) for each in stack.services}
+    return read_logins(registries, cluster.say)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -76,22 +88,19 @@ def _deploy(
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.commands.messages import say_on_stderr
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-    from nodeagent.laptop.deploy.images import registry_of
     from nodeagent.laptop.deploy.plan_output import plan_json
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import find_manager
-    from nodeagent.machine.docker.logins import read_logins
 
     if arguments.json:
         cluster = replace(cluster, say=say_on_stderr)
-    registries = {registry_of(each.service.template.image) for each in stack.services}
     request = DeployRequest(
         stack=stack,
         command=_as_typed(arguments),
         is_pruning=arguments.prune,
         timeout_s=arguments.timeout,
         explain=partial(explain_service, cluster),
-        logins=read_logins(registries, cluster.say),
+        logins=logins_for(stack, cluster),
         former_name=former_name,
     )
     server, swarm = find_manager(cluster)
@@ -114,4 +123,4 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
         command += ["--profile", profile]
     for path in arguments.env_file:
         command += ["--env-file", str(path)]
-    return command
+    return [*command, "--prune"] if arguments.prune else command

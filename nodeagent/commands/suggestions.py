@@ -20,6 +20,8 @@ SYNONYMS = {
     "rm": ("remove",),
     "delete": ("remove",),
     "destroy": ("uninstall",),
+    "up": ("deploy",),
+    "down": ("undeploy",),
     "ls": ("status",),
     "list": ("status",),
     "nodes": ("status",),
@@ -59,7 +61,6 @@ COMMANDS_FOR_A_CLUSTER = {
 DOCKER_COMMANDS = {
     "nodeagent ps": "docker service ps SERVICE",
     "nodeagent scale": "docker service scale SERVICE=N",
-    "nodeagent rollback": "docker service rollback SERVICE",
     "nodeagent secrets set": "docker secret create NAME FILE",
 }
 

@@ -6,7 +6,7 @@ A service is sent when those that it depends on are ready, together with all oth
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -14,7 +14,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy import fields
-from nodeagent.laptop.deploy.object_plan import used_files
+from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout
 from nodeagent.laptop.deploy.service_plan import ServiceChange
@@ -50,6 +50,7 @@ class Applier:
     confirm_lock: Callable[[], None]
     timeout_s: float  # applies separately to tasks that stop, and to each group of services
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
+    kept_files: Collection[FileId] = ()  # the configs and secrets of stored releases
     _unsent: list[ServiceChange] = field(default_factory=list)
     _has_made_room: bool = False
 
@@ -205,33 +206,15 @@ class Applier:
         ids = {change.present.id for change in changes if change.present}
         if not ids:
             return
-
-        def their_tasks(swarm: SwarmListing) -> list[SwarmTask]:
-            own = [task for task in swarm.tasks if task.service_id in ids]
-            left = [task for task in own if task.is_active or task.state in ("starting", "running")]
-            return [task for task in left if swarm.node_of(task).state == "ready"]
-
         self.confirm_lock()
         if present := ids & {each.id for each in self.target.read_swarm()[0].services}:
             self.target.run_docker("service", "rm", *sorted(present))
-        self._wait_until_stopped(their_tasks)
+        self._wait_until_stopped(
+            lambda swarm: [t for t in live_tasks(swarm) if t.service_id in ids]
+        )
 
     def _wait_until_stopped(self, find: Callable[[SwarmListing], Sequence[SwarmTask]]) -> None:
-        has_waited = False
-        for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=self.timeout_s):
-            swarm = self.target.read_swarm()[0]
-            tasks = find(swarm)
-            if not tasks:
-                return
-            node = swarm.node_of(tasks[0]).name
-            if not has_waited:
-                self.say(one_line(f"Waiting for an earlier container on {node} to stop."))
-            has_waited = True
-        stop = self.directory.command(
-            "ssh", node, "--", "docker", "stop", tasks[0].container_id[:12]
-        )
-        title = f"an earlier container on {node} is still running after {self.timeout_s:g} s"
-        raise TimedOut(f"{one_line(title)}. Stop it, and deploy again:\n  {one_line(stop)}")
+        wait_until_stopped(find, self.target, self.directory, self.clock, self.say, self.timeout_s)
 
     # -- Waiting for the result
 
@@ -293,10 +276,42 @@ class Applier:
 
     def _remove_unused_files(self, listing: SwarmListing) -> None:
         """Remove old configs and secrets. The Swarm refuses if one is now in use again."""
-        used = used_files(listing.services)
+        used = used_files(listing.services).union(self.kept_files)
         for kind, name in (each for each in self.plan.objects.other_versions if each not in used):
             try:
                 self.target.run_docker(kind, "rm", "--", name)
                 self.say(one_line(f"Removed the unused {kind} {name}."))
             except HostError as error:
                 self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))
+
+
+def live_tasks(swarm: SwarmListing) -> list[SwarmTask]:
+    """Return the tasks that have a container or may get one, on the nodes that still report."""
+    tasks = [
+        task for task in swarm.tasks if task.is_active or task.state in ("starting", "running")
+    ]
+    return [task for task in tasks if swarm.node_of(task).state == "ready"]
+
+
+def wait_until_stopped(
+    find: Callable[[SwarmListing], Sequence[SwarmTask]],
+    target: DeployTarget,
+    directory: ClusterDirectory,
+    clock: Clock,
+    say: Callable[[str], None],
+    timeout_s: float,
+) -> None:
+    """Return when `find` finds no task any more; raises TimedOut."""
+    has_waited = False
+    for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
+        swarm = target.read_swarm()[0]
+        tasks = find(swarm)
+        if not tasks:
+            return
+        node = swarm.node_of(tasks[0]).name
+        if not has_waited:
+            say(one_line(f"Waiting for a container on {node} to stop."))
+        has_waited = True
+    stop = directory.command("ssh", node, "--", "docker", "stop", tasks[0].container_id[:12])
+    title = f"a container on {node} has not stopped after {timeout_s:g} s"
+    raise TimedOut(f"{one_line(title)}. Stop it, and run this again:\n  {one_line(stop)}")

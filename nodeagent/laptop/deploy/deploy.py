@@ -1,7 +1,7 @@
 """`deploy`: takes a stack's specs through the stages observe, plan, apply and follow.
 
-It keeps no state of its own. Everything that a later run needs is in the Swarm: labels, constraints
-and names. It plans under the lock, so that no other command changes what it has checked.
+Everything that a later run needs is in the Swarm: labels, constraints, names and stored releases.
+It plans under the lock, so that no other command changes what it has checked.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
 from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan_output import plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
+from nodeagent.laptop.deploy.release_recorder import ReleaseRecorder
+from nodeagent.laptop.deploy.releases import FAILED, UP, History, Release
+from nodeagent.laptop.deploy.rollback import refuse_empty_volumes
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner
@@ -43,12 +46,13 @@ POLL_S = 1.0
 @frozen_dataclass
 class DeployRequest:
     stack: StackSpecs
-    command: Sequence[str]  # as it was typed, without --plan and --prune
+    command: Sequence[str]  # as it was typed, without --plan
     is_pruning: bool
     timeout_s: float  # applies separately to the lock, to tasks that stop, and to the services
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # by the registry
     former_name: str = ""  # that the stack has if COMPOSE_PROJECT_NAME is ignored, as in 0.5.0
+    rollback_to: Release | None = None  # the release that the stack's specs are from
 
 
 @frozen_dataclass
@@ -70,10 +74,15 @@ class Deployment:
         self._print(plan)
         ending = [service.name for service in (*plan.volumes.removed, *plan.volumes.stopped)]
         self._say_conflicts(plan.seen.locations, ending)
-        self.say("Nothing was changed. To deploy, leave out --plan.")
+        self.say(f"Nothing was changed. To {self._verb}, leave out --plan.")
 
-    def run(self, swarm: SwarmListing) -> None:
-        """Return when all services are up."""
+    def run(self, swarm: SwarmListing, confirm: Callable[[str], None] | None = None) -> None:
+        """Return when all services are up. With `confirm`, only the confirmed plan is applied."""
+        confirmed = None
+        if confirm:
+            confirmed = plan_lines(self.plan(swarm))
+            self.say("\n".join(confirmed))
+            confirm(f"{self._verb.capitalize()} stack {self._stack.name}?")
         while True:
             with self._locked(swarm) as confirm_lock:
                 seen = self._observe(self.target.read_swarm()[0])
@@ -81,9 +90,13 @@ class Deployment:
                 # The agents continue a move or a restore whose command was interrupted.
                 running = list(filter(_ends_by_itself, planner.restores))
                 if not running:
-                    self._deploy(self._plan(seen), confirm_lock)
+                    self._deploy(self._plan(seen), confirmed, confirm_lock)
                     return
             self._wait_for_restores(planner, running[0])
+
+    @property
+    def _verb(self) -> str:
+        return "roll back" if self.request.rollback_to else "deploy"
 
     @property
     def _stack(self) -> StackSpecs:
@@ -130,7 +143,8 @@ class Deployment:
                 if writers.is_data(name) and (is_sole_writer or is_unrecorded):
                     volumes |= {name, writers.directory_of(name, mount.driver_options, {})}
         name, owner = self._stack.name, describe_user(self.clock.now())
-        return Claim(f"deploy {name}", owner, (name,), tuple(sorted(volumes)))
+        command = "rollback" if self.request.rollback_to else "deploy"
+        return Claim(f"{command} {name}", owner, (name,), tuple(sorted(volumes)))
 
     def _observe(self, swarm: SwarmListing) -> Observation:
         return observe(self._stack, swarm, self.target, self._keys, self.request.logins)
@@ -162,7 +176,10 @@ class Deployment:
 
     def _plan(self, seen: Observation) -> Plan:
         self._refuse_other_name(seen.swarm)
-        return make_plan(self._stack, seen, self._planner(seen))
+        plan = make_plan(self._stack, seen, self._planner(seen))
+        if self.request.rollback_to and plan.volumes.new_volumes:
+            raise refusal_error(self._stack.name, list(refuse_empty_volumes(plan, self.directory)))
+        return plan
 
     def _refuse_other_name(self, swarm: SwarmListing) -> None:
         """Under another name, the stack would start with empty volumes."""
@@ -192,9 +209,34 @@ class Deployment:
 
     # -- Deploying
 
-    def _deploy(self, plan: Plan, confirm_lock: Callable[[], None]) -> None:
-        self._print(plan)
-        after = Applier(
+    def _deploy(
+        self, plan: Plan, confirmed: Sequence[str] | None, confirm_lock: Callable[[], None]
+    ) -> None:
+        if confirmed is None:
+            self._print(plan)
+        elif plan_lines(plan) != confirmed:
+            raise RefusedError(
+                "the stack has changed meanwhile, so nothing was done: run this again"
+            )
+        confirm_lock()
+        recorder = ReleaseRecorder(self._stack.name, self.target, self.say)
+        history = recorder.store(plan, self.request.rollback_to)
+        try:
+            after = self._apply(plan, history, confirm_lock)
+        except RefusedError as error:
+            recorder.set_result(history, FAILED)
+            raise self._with_way_back(error, history) from None
+        self._say_conflicts(replace(plan.seen.locations, swarm=after))
+        for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
+            self.say(one_line(warning))
+        self.say(Done(f"Stack {self._stack.name} is up."))
+        # Last, so that running an interrupted rollback again never goes back another release.
+        recorder.set_result(history, UP)
+
+    def _apply(
+        self, plan: Plan, history: History, confirm_lock: Callable[[], None]
+    ) -> SwarmListing:
+        return Applier(
             plan,
             self.target,
             self.directory,
@@ -203,11 +245,15 @@ class Deployment:
             confirm_lock,
             self.request.timeout_s,
             self.request.explain,
+            history.files,
         ).run()
-        self._say_conflicts(replace(plan.seen.locations, swarm=after))
-        for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
-            self.say(one_line(warning))
-        self.say(Done(f"Stack {self._stack.name} is up."))
+
+    def _with_way_back(self, error: RefusedError, history: History) -> RefusedError:
+        current, previous = history.current, history.previous
+        if current is None or current.result == UP or previous is None:
+            return error
+        command = self.directory.command("rollback", history.stack)
+        return type(error)(f"{error}\nTo return to release {previous.number}:\n  {command}")
 
 
 def _ends_by_itself(restore: VolumeRestore) -> bool:

@@ -10,12 +10,14 @@ import json
 import os
 import threading
 import time
+import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh.remote_programs import ask_engine, ask_engine_or_none, read_text
 
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
+RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
 _REGISTRY_TIMEOUT_S = 20
 
 
@@ -67,6 +69,11 @@ def _look_up_images(logins: "dict[str, str]") -> "dict[str, Any]":
     for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0))
     return dict(found)
+
+
+def stored_releases(stack: str) -> "dict[str, Any]":
+    filters = json.dumps({"label": [f"com.docker.stack.namespace={stack}", RELEASE_LABEL]})
+    return {"configs": ask_engine(f"/configs?filters={urllib.parse.quote(filters)}")}
 
 
 def send(objects: "list[dict[str, Any]]", services: "list[dict[str, Any]]") -> "dict[str, Any]":

@@ -86,7 +86,7 @@ def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[R
         advice = [
             "To remove the service, which keeps its volumes, and to deploy it again:",
             f"  {planner.directory.command('ssh')} -- docker service rm {change.name}",
-            f"  {shlex.join([*planner.command, *['--prune'] * planner.is_pruning])}",
+            f"  {shlex.join(planner.command)}",
         ]
         yield Refusal(wanted.problem(f"a Swarm cannot change its mode {modes}"), advice)
     if engine := change.unsupported.get("subpath"):

@@ -1,12 +1,13 @@
-"""Why a stack cannot be deployed to this cluster, although its files are correct."""
+"""Why a stack cannot be changed in this cluster, although its files are correct."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Problem, RefusedError
+from nodeagent.core.errors import Problem, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.shared.swarm_listing import SwarmListing
 
 
 @frozen_dataclass
@@ -22,3 +23,11 @@ def refusal_error(stack: str, refusals: Sequence[Refusal]) -> RefusedError:
     for refusal in refusals:
         lines += map(one_line, (f"{refusal.problem}.", *refusal.advice))
     return RefusedError("\n".join(lines))
+
+
+def unknown_stack_error(name: str, swarm: SwarmListing) -> UsageError:
+    service = swarm.by_name.get(name)
+    if service and service.stack:
+        return UsageError(f"{name} is a service; this command takes its stack, {service.stack}")
+    stacks = ", ".join(sorted({each.stack for each in swarm.services} - {""})) or "none"
+    return UsageError(one_line(f"the cluster has no stack {name}; it has {stacks}"))

@@ -12,18 +12,19 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.laptop import volumes
+from nodeagent.laptop import backup, volumes
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
 from nodeagent.laptop.ssh.consul import RemoteConsul
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.machine.model import Entry, JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import node_report
 from nodeagent.shared.volumes.locations import Locations
@@ -77,7 +78,7 @@ class SendResult:
 
 
 @frozen_dataclass
-class _NodeListings:
+class NodeListings:
     """What `on_node.volumes_and_containers` returns."""
 
     mounts: str
@@ -86,6 +87,11 @@ class _NodeListings:
     blocked: tuple[str, ...]
     created: Mapping[str, str]
     restored: Mapping[str, str]
+
+
+@frozen_dataclass
+class _Releases:
+    configs: tuple[JsonObject, ...]
 
 
 @frozen_dataclass
@@ -110,16 +116,8 @@ class DeployTarget:
         self, locations: Locations, nodes: Collection[SwarmNode]
     ) -> tuple[Locations, NodeVolumes]:
         """Replace these nodes' reports, which lag, and which earlier releases do not send."""
-        cluster, keys = self.cluster, locations.keys
-        ready = [node for node in nodes if node.state == "ready"]
-        names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
-        read = partial(
-            node_state.read_record, cluster, script=VOLUMES_SCRIPT, record_type=_NodeListings
-        )
-        entries, found = dict(locations.entries), NodeVolumes()
-        for machine, listed in cluster.on_each(read, list(names)).items():
-            if isinstance(listed, HostError):
-                continue
+        keys, entries, found = locations.keys, dict(locations.entries), NodeVolumes()
+        for name, listed in self.list_nodes(nodes).items():
             report = node_report.build_report(
                 [Volume(each) for each in listed.volumes],
                 [ListedContainer(each) for each in listed.containers],
@@ -128,10 +126,20 @@ class DeployTarget:
                 listed.restored,
             )
             shared = SharedStorage.find(listed.mounts, listed.volumes)
-            entries[keys.local_volumes(names[machine])] = Entry(json_records.dump(report), 0)
-            entries[keys.shared_storage(names[machine])] = Entry(json_records.dump(shared), 0)
-            found[names[machine]] = listed.volumes
+            entries[keys.local_volumes(name)] = Entry(json_records.dump(report), 0)
+            entries[keys.shared_storage(name)] = Entry(json_records.dump(shared), 0)
+            found[name] = listed.volumes
         return replace(locations, entries=entries), found
+
+    def list_nodes(self, nodes: Collection[SwarmNode]) -> dict[str, NodeListings]:
+        """Return the listings by the node's name. A node that does not answer is left out."""
+        cluster, ready = self.cluster, [node for node in nodes if node.state == "ready"]
+        names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
+        read = partial(
+            node_state.read_record, cluster, script=VOLUMES_SCRIPT, record_type=NodeListings
+        )
+        answers = cluster.on_each(read, list(names)).items()
+        return {names[each]: it for each, it in answers if not isinstance(it, HostError)}
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
         return [node for node in nodes if self.cluster.machine_of(node) is None]
@@ -139,6 +147,10 @@ class DeployTarget:
     def read_engine(self, logins: Mapping[str, str], network_ids: Sequence[str]) -> EngineFacts:
         script = script_for(on_node.engine_facts, logins, network_ids)
         return node_state.read_record(self.cluster, self.server, script, EngineFacts)
+
+    def read_releases(self, stack: str) -> Sequence[JsonObject]:
+        script = script_for(on_node.stored_releases, stack)
+        return node_state.read_record(self.cluster, self.server, script, _Releases).configs
 
     def read_log(self, task_id: str) -> list[str]:
         """Return the last lines of a task's log; none if it cannot be read."""
@@ -151,8 +163,24 @@ class DeployTarget:
     def run(self, script: str) -> None:
         self.cluster.shell.run(self.server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
 
-    def run_docker(self, *words: str) -> None:
-        self.run(shlex.join(["docker", *words]))
+    def run_docker(self, *words: str, node: SwarmNode | None = None) -> None:
+        """Run Docker's client on the manager, or on a node that `list_nodes` has reached."""
+        machine = self.cluster.machine_of(node) if node else self.server
+        assert machine is not None
+        script = shlex.join(["docker", *words])
+        self.cluster.shell.run(
+            machine.ssh, script, timeout_s=CHANGE_TIMEOUT_S if node else COMMAND_TIMEOUT_S
+        )
+
+    def back_up(self) -> tuple[BackupListing, BackupListing, bool]:
+        """Run `backup --now`; return the backups before and after it, and whether it succeeded."""
+        server, before = backup.read_listing(self.cluster)
+        try:
+            run_command(self.cluster, server, "backup", "--now")
+            has_succeeded = True
+        except RemoteCommandFailed:
+            has_succeeded = False
+        return before, backup.read_listing(self.cluster)[1], has_succeeded
 
     def send(
         self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]

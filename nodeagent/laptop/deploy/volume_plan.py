@@ -71,7 +71,7 @@ class VolumePlanner:
     services: Sequence[SwarmService]  # in the file
     locations: Locations
     directory: ClusterDirectory
-    command: Sequence[str]  # as it was typed, without --prune
+    command: Sequence[str]  # as it was typed
     is_pruning: bool = False
     unlisted: Collection[SwarmNode] = ()
     inactive: Collection[str] = ()  # in the file, but their profiles are not selected
@@ -86,7 +86,7 @@ class VolumePlanner:
         stopped = [*_previous_writers(taken_over, self.services), *self._spread_writers()]
         stopped = list({service.name: service for service in stopped}.values())
         refusals = (
-            [*self._refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
+            [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
             or [*self._refuse_stray_copies(), *placement_refusals]
             or [*self._refuse_conflicts(facts), *_refuse_down(taken_over, [*removed, *stopped])]
         )
@@ -167,7 +167,7 @@ class VolumePlanner:
 
     # -- Refusals
 
-    def _refuse_unfinished_restores(self) -> Iterator[VolumeRefusal]:
+    def refuse_unfinished_restores(self) -> Iterator[VolumeRefusal]:
         """A deployment must not let a service start before its volumes are in place."""
         swarm, restores, path = self.locations.swarm, self.locations.restores, self._path
         for restore in self.restores:
@@ -183,7 +183,9 @@ class VolumePlanner:
             elif restore.command:
                 advice = ["To follow it:", f"  {shlex.join(restore.command)}"]
                 advice += restore_advice.how_to_cancel(restore, path)
-            yield VolumeRefusal((users or self.services)[0], f"{work} has not finished", advice)
+            yield VolumeRefusal(
+                (users or self.services or self._present)[0], f"{work} has not finished", advice
+            )
         for service in self.services:
             present = swarm.by_name.get(service.name)
             has_record = any(service.name in each.services for each in restores)

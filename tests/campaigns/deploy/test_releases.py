@@ -110,7 +110,7 @@ def test_a_correct_deployment_follows_and_a_changed_secret_arrives(owner):
     read = "docker ps -qf name=site_web | xargs -I ID docker exec ID cat /run/secrets/token"
     assert "".join(machine.sh(read) for machine in owner.machines.values()) == "three" * 2
     stored = owner["server1"].sh("docker secret ls -f name=site_token --format {{.Name}}")
-    assert sorted(stored.split()) == sorted(names)
+    assert set(names) < set(stored.split())  # with the first version, which stored releases use
     assert tasks_of(owner, "site_db") == database
 
 

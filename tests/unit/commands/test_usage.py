@@ -342,7 +342,6 @@ def test_logs_of_a_service_points_to_docker(words: str, capsys: Out) -> None:
     [
         ("ps demo", "docker service ps SERVICE"),
         ("scale demo web=3", "docker service scale SERVICE=N"),
-        ("rollback", "docker service rollback SERVICE"),
         ("secrets set password", "docker secret create NAME FILE"),
     ],
 )

@@ -18,14 +18,18 @@ from typing import Any
 from unittest.mock import Mock
 
 from nodeagent.agent.features.volume_backups import locations
+from nodeagent.agent.features.volume_backups.backup_command import _list_all_volumes
+from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.operations.move import Move
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
+from nodeagent.laptop.deploy import rollback
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.target import EngineFacts, SendResult
+from nodeagent.laptop.deploy.target import EngineFacts, NodeListings, SendResult
+from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.services import with_constraints
@@ -43,6 +47,9 @@ MAX_ROUNDS = 600  # of one group of commands
 class Directory(ClusterDirectory):
     def cluster_name(self) -> str:
         return "demo"
+
+    def storage_address(self) -> str:
+        return ""
 
 
 def run_docker(cluster: Cluster, command: str) -> None:
@@ -137,8 +144,9 @@ class Operator:
                 self._wait(0)  # its locks last for a while
                 for session in self._sessions:
                     self.cluster.world.end_session(session)
-                # After its last line, a restore that is typed again would be a second restore.
-                self.has_ended = "To undo" in str(self.said) or not self.is_repeated
+                # After its last line, a restore or a rollback that is typed again is a second one.
+                is_done = "To undo" in str(self.said) or re.search("Stack .* is up", str(self.said))
+                self.has_ended = bool(is_done) or not self.is_repeated
             except BaseException as error:  # noqa: BLE001  `play` raises it in the test's thread
                 self.error, self.has_ended = error, True
         self._handed_over.release()
@@ -175,16 +183,23 @@ class Operator:
     def _run(self, verb: str, directory: str, name: str, *words: str) -> None:
         cluster, host = self.cluster, self._host()
         options = dict(pairwise(words))
+        target: Any = _Target(self, host)
+        own = (target, Directory(Path(directory), Mock()), host.clock, self._say)
+        typed = ["nodeagent", verb, directory, name, *words]
         if verb == "deploy":
             stack = stack_of(name.removesuffix(".yaml"), self.files[name.removesuffix(".yaml")])
-            typed = ["nodeagent", verb, directory, name]
             timeout_s = int(options.get("--timeout", 600))
             request = DeployRequest(stack, typed, "--prune" in words, timeout_s, Mock())
-            target: Any = _Target(self, host)
-            deployment = Deployment(
-                request, target, Directory(Path(directory), Mock()), host.clock, self._say
-            )
-            deployment.run(SwarmListing.read(host))
+            Deployment(request, *own).run(SwarmListing.read(host))
+        elif verb == "rollback":
+            swarm = SwarmListing.read(host)
+            history = rollback.known_history(name, target.read_releases(name), swarm)
+            release = rollback.choose_release(history, None, own[1])
+            stack = rollback.specs_of(name, release, swarm)
+            request = DeployRequest(stack, typed, True, 600, Mock(), rollback_to=release)
+            Deployment(request, *own).run(swarm, self._confirm)
+        elif verb == "undeploy":
+            Undeployment(name, "--volumes" in words, *own).run(self._confirm)
         elif verb == "move":
             Move(
                 cluster.server.spec, host, name, words[0], directory, self._say, self._confirm
@@ -259,8 +274,31 @@ class _Target:
         return []
 
     def read_engine(self, _logins, _network_ids):
-        networks = tuple(self.cluster.swarm.networks.values())
-        return EngineFacts("key", "1.45", networks, {}, {}, self.host.clock.now())
+        swarm = self.cluster.swarm
+        networks, files = tuple(swarm.networks.values()), tuple(swarm.releases.entries.values())
+        return EngineFacts("key", "1.45", networks, {"config": files}, {}, self.host.clock.now())
+
+    def read_releases(self, stack):
+        return self.cluster.swarm.releases.of(stack)
+
+    def list_nodes(self, nodes):
+        listings = {}
+        for node in nodes:
+            engine = self.cluster.engines[node.name]
+            containers = tuple(each.data for each in engine.containers())
+            listings[node.name] = NodeListings("", tuple(engine.volumes()), containers, (), {}, {})
+        return listings
+
+    def back_up(self):
+        def listing():
+            records = ClusterRecords.read(self.cluster.server.spec, self.host)
+            backups = [SimpleNamespace(name=next(self.cluster.numbers))]
+            return SimpleNamespace(backups=backups, stored_volumes=[*_list_all_volumes(records)])
+
+        before = listing()
+        self.cluster.back_up()
+        self.changed()
+        return before, listing(), True
 
     def read_log(self, _task_id):
         return []
@@ -270,13 +308,20 @@ class _Target:
             run_docker(self.cluster, command)
             self.changed()
 
-    def run_docker(self, *words):
-        self.run(shlex.join(["docker", *words]))
+    def run_docker(self, *words, node=None):
+        if node:
+            self.cluster.engines[node.name].remove_volume(words[-1])
+        elif words[:2] == ("network", "rm"):
+            del self.cluster.swarm.networks[words[-1]]
+        elif not self.cluster.swarm.releases.remove(words):
+            run_docker(self.cluster, shlex.join(["docker", *words]))
+        self.changed()
 
     def send(self, objects, services):
         swarm = self.cluster.swarm
         for request in objects:
-            swarm.networks[request.name] = request.body | {"Id": request.name, "Scope": "swarm"}
+            if not swarm.releases.store([request]):
+                swarm.networks[request.name] = request.body | {"Id": request.name, "Scope": "swarm"}
             self.changed()
         for count, request in enumerate(services, len(objects)):
             present = swarm.services.get(request.name, {"ID": "", "Spec": None})

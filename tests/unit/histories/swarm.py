@@ -98,6 +98,28 @@ class Engine:
 
 
 @dataclass
+class StoredReleases:
+    """The configs in which `deploy` stores releases."""
+
+    entries: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name
+
+    def of(self, stack: str):
+        own = [each for name, each in self.entries.items() if name.startswith(f"{stack}.")]
+        return copy.deepcopy(own)
+
+    def store(self, requests) -> bool:
+        """Return whether these requests are for releases."""
+        own = [each for each in requests if ".release-" in each.name]
+        for request in own:
+            assert (request.name in self.entries) == ("/update" in request.path)
+            self.entries[request.name] = {"ID": "id", "Version": {"Index": 1}, "Spec": request.body}
+        return bool(own)
+
+    def remove(self, words) -> bool:
+        return bool([self.entries.pop(name) for name in words if ".release-" in name])
+
+
+@dataclass
 class Swarm:
     """`tick` brings each task one state further."""
 
@@ -107,6 +129,7 @@ class Swarm:
     random: Any
     on_start: Callable[[Container], None]
     services: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name
+    releases: StoredReleases = field(default_factory=StoredReleases)
     networks: dict[str, dict[str, Any]] = field(default_factory=dict)  # likewise
     tasks: list[dict[str, Any]] = field(default_factory=list)
     containers: list[Container] = field(default_factory=list)

@@ -7,6 +7,7 @@ After each event, the operators follow only the printed commands, and all servic
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 import os
@@ -34,6 +35,7 @@ SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
 EVENTS_PER_HISTORY = 6
 IMAGE = "postgres:17"
 DEPLOY_SHOP, DEPLOY_BLOG = "nodeagent deploy demo shop.yaml", "nodeagent deploy demo blog.yaml"
+ROLLBACK = "nodeagent rollback demo shop"
 SHOP_VOLUMES = ("shop_log", "shop_tables", "shop_jobs")
 
 
@@ -322,6 +324,74 @@ class History:
         cluster.rows["blog_posts"] = []
         self.must(DEPLOY_BLOG)
 
+    # -- Rollbacks and removals
+
+    def new_release(self) -> None:
+        self.services["cron"]["command"] = f"release {next(self.cluster.numbers)}"
+        self.must(DEPLOY_SHOP)
+
+    def roll_back(self, meanwhile) -> None:
+        """A release with a renamed database is rolled back, after something else has happened."""
+        self.new_release()
+        before, name = copy.deepcopy(self.files["shop"]), self.database
+        self.edit_name()
+        self.must(f"{DEPLOY_SHOP} --prune")
+        meanwhile()
+        self.must(ROLLBACK)
+        self.files["shop"], self.database = before, name
+        self.cluster.back_up()
+
+    def rollback_after_a_move(self) -> None:
+        self.roll_back(lambda: self.must(f"nodeagent move demo {self.service} {self.other_node()}"))
+
+    def rollback_after_a_restore(self) -> None:
+        self.roll_back(self.restore_elsewhere)
+
+    def rollback_after_dockers_client(self) -> None:
+        def meddle():
+            run_docker(self.cluster, f"docker service scale {self.service}=2")
+            run_docker(self.cluster, "docker service rm shop_queue")
+            self.cluster.rounds(3)
+
+        self.roll_back(meddle)
+
+    def rollback_of_a_failed_release(self) -> None:
+        self.new_release()
+        self.services[self.database]["image"] = BROKEN_IMAGE
+        [failed] = self.type(DEPLOY_SHOP)
+        self.services[self.database]["image"] = IMAGE
+        assert failed.printed_commands == [ROLLBACK]
+        self.insist(failed)
+
+    def rollback_to_a_removed_volume(self) -> None:
+        self.services["files"] = entry("uploads", image="files")
+        self.new_release()
+        self.cluster.back_up()
+        node = self.cluster.node_of("shop_uploads")
+        files = self.services.pop("files")
+        self.must(f"{DEPLOY_SHOP} --prune")
+        self.cluster.rounds(3)
+        self.cluster.back_up()
+        self.cluster.engines[node].remove_volume("shop_uploads")
+        self.cluster.rounds(3)
+        [refused] = self.type(ROLLBACK)
+        assert refused.printed_commands == ["nodeagent restore demo volume/shop_uploads"]
+        self.insist(refused)
+        self.must(ROLLBACK)
+        self.services["files"] = files
+
+    def undeploy_and_restore(self) -> None:
+        """The volume comes back with every row, including those of the last moment."""
+        cluster, swarm = self.cluster, self.cluster.swarm
+        [removal] = self.type("nodeagent undeploy demo blog --volumes")
+        assert removal.error is None or "has no stack blog" in str(removal.error)
+        assert ("blog_db" in swarm.services, swarm.releases.of("blog")) == (False, [])
+        assert not any(each.place("blog_posts").exists() for each in cluster.engines.values())
+        cluster.rounds(3)
+        assert cluster.faults == []
+        self.insist(self.type("nodeagent restore demo volume/blog_posts")[0])
+        self.must(DEPLOY_BLOG)
+
 
 EVENTS = (
     *("rename", "rename_during_a_move", "remove_and_deploy_at_once", "two_stacks_want_one_volume"),
@@ -329,6 +399,8 @@ EVENTS = (
     *("release_that_never_starts", "task_crashes", "plain_container", "plain_container_in_the_way"),
     *("rename_with_dockers_client", "scale", "scale_without_the_pin", "delete_a_volume"),
     *("start_over_on_purpose", "restore_elsewhere", "move_that_is_stuck"),
+    *("rollback_after_a_move", "rollback_after_a_restore", "rollback_after_dockers_client"),
+    *("rollback_of_a_failed_release", "rollback_to_a_removed_volume", "undeploy_and_restore"),
 )
 
 

@@ -27,12 +27,15 @@ from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import target
+from nodeagent.laptop.deploy.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
+from tests.unit.histories.swarm import StoredReleases
 from tests.unit.laptop import restores
 from tests.unit.laptop.cluster_model import KEYS, Node, Service
+from tests.unit.laptop.deploy.stacks import stack_of
 from tests.unit.laptop.nodes import Laptop
 from tests.unit.laptop.recover import test_recover
 from tests.unit.laptop.sequences import use_simulated_adapters
@@ -106,11 +109,15 @@ def with_a_stack(monkeypatch):
     laptop = a_cluster(monkeypatch)
     Path("stack.yaml").write_text(STACK)
     read, change, labels = laptop.shell._read, laptop.shell._change, []
+    releases, network = StoredReleases(), {"Id": "1", "Name": "site_default", "Scope": "swarm"}
+    network["Driver"] = "overlay"
 
     def read_more(node, script, arguments):
         if "json.dumps(engine_facts(" in script:
-            facts = {"key": "k", "api_version": "1.45", "networks": [], "now": 0}
-            return json.dumps({"files": {}, "images": {}, **facts})
+            facts = {"key": "k", "api_version": "1.45", "networks": [network], "now": 0}
+            return json.dumps({"files": {"config": releases.of("site")}, "images": {}, **facts})
+        if "json.dumps(stored_releases(" in script:
+            return json.dumps({"configs": releases.of("site")})
         if script == target.VOLUMES_SCRIPT:
             lists = dict.fromkeys(("volumes", "containers", "blocked"), ())
             return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
@@ -122,13 +129,34 @@ def with_a_stack(monkeypatch):
 
     def send(_target, objects, services):
         laptop.shell.before_change(laptop["alder"], "send")
+        releases.store(objects)
         if services:
-            laptop.model.services[:] = [Service("site_db", labels[-1].split()[-1], stack="site")]
+            node = labels[-1].split()[-1] if labels else "daisy"
+            laptop.model.services[:] = [Service("site_db", node, stack="site")]
         return target.SendResult(len(objects) + len(services), "")
 
     monkeypatch.setattr(laptop.shell, "_read", read_more)
     monkeypatch.setattr(laptop.shell, "_change", change_more)
     monkeypatch.setattr(target.DeployTarget, "send", send)
+    vars(laptop)["releases"] = releases
+    return laptop
+
+
+def with_releases(monkeypatch):
+    """The stack has two releases without volumes. A change of its service ends the scenario."""
+    laptop = with_a_stack(monkeypatch)
+    specs = [stack_of("site", {"services": {"db": {"image": f"db:{tag}"}}}) for tag in (1, 2)]
+    stored = [Content({"site_db": StoredService(each.services[0].spec)}) for each in specs]
+    laptop.releases.store(History("site", []).additions([(each, "up") for each in stored]))
+    laptop.model.services[:] = [Service("site_db", "cedar", has_data=False, stack="site")]
+
+    def run_docker(_target, *words, node=None):
+        laptop.shell.before_change(laptop["alder"], "docker")
+        if not laptop.releases.remove(words):
+            assert (words[:2], node) == (("service", "rm"), None)
+            laptop.model.services.clear()
+
+    monkeypatch.setattr(target.DeployTarget, "run_docker", run_docker)
     return laptop
 
 
@@ -173,6 +201,18 @@ SCENARIOS = {
         "stack.yaml --name site",
         lambda laptop: laptop.model.services == [Service("site_db", "daisy", stack="site")],
         with_a_stack,
+        needs_logins=False,
+    ),
+    "rollback": Scenario(
+        "site",
+        lambda laptop: laptop.model.services == [Service("site_db", "daisy", stack="site")],
+        with_releases,
+        needs_logins=False,
+    ),
+    "undeploy": Scenario(
+        "site",
+        lambda laptop: not (laptop.model.services or vars(laptop)["releases"].entries),
+        with_releases,
         needs_logins=False,
     ),
     "push": Scenario(

@@ -20,6 +20,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.fakes import FakeClock
 from tests.unit.histories.operators import Directory
+from tests.unit.histories.swarm import StoredReleases
 from tests.unit.laptop.cluster_model import ConsulStore
 from tests.unit.laptop.deploy.stacks import stack_of
 
@@ -41,6 +42,7 @@ class SimulatedSwarm:
         self.changes: list[list[str]] = []  # of the last deployment, by the request
         self.logins: dict[str, str] = {}  # by the service
         self.said: list[str] = []
+        self.releases = StoredReleases()
 
     def deployment(self, text, *, name="shop", prune=False, **more) -> Deployment:
         stack, typed = stack_of(name, yaml.safe_load(text)), ["nodeagent", "deploy", "demo", "f"]
@@ -91,19 +93,27 @@ class SimulatedSwarm:
         known = [image for image in logins if image in self.digests]
         images = {image: {"Descriptor": {"digest": self.digests[image]}} for image in known}
         files = {kind: tuple(entries) for kind, entries in self.files.items()}
+        files["config"] += tuple(self.releases.entries.values())
         networks = tuple(self.networks)
         return EngineFacts("key", self.api_version, networks, files, images, self.clock.now())
+
+    def read_releases(self, stack):
+        return self.releases.of(stack)
 
     def read_log(self, _task_id):
         return []
 
     def run_docker(self, *words):
+        if self.releases.remove(words):
+            return
         self.changes.append([" ".join(words)])
         for name in words[2:] if words[:2] == ("service", "rm") else ():
             del self.services[name]
             self.tasks = [task for task in self.tasks if task["ServiceID"] != name]
 
     def send(self, objects, services):
+        if self.releases.store(objects):
+            return SendResult(len(objects), "")
         names = [each.name for each in (*objects, *services)]
         self.changes.append(sorted(names))
         for request in objects:

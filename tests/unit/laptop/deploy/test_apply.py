@@ -39,9 +39,11 @@ def test_a_failed_migration_leaves_the_old_release_even_if_it_was_renamed(swarm)
     assert failure(swarm, text)[1:] == [
         "  shop_migrate: the job has failed: exit (1)",
         "Not updated: shop_web.",
+        "To return to release 1:",
+        "  nodeagent rollback demo shop",
     ]
     lines = failure(swarm, text.replace("web:", "app:"), prune=True)
-    assert lines[2:] == ["Not created: shop_app.", "Not removed: shop_web."]
+    assert lines[2:4] == ["Not created: shop_app.", "Not removed: shop_web."]
     assert swarm.changes == [["shop_migrate"]]
     changes = swarm.deploy(SHOP.replace("web:", "app:"), prune=True)
     assert changes == [["shop_migrate"], ["service rm shop_web"], ["shop_app"]]
@@ -86,9 +88,9 @@ def test_only_a_refused_request_is_sent_again(monkeypatch):
 
     def refuse_web(objects, services):
         result = send(objects, [each for each in services if each.name != "shop_web"])
-        return SendResult(result.count, answers.pop(0))
+        return SendResult(result.count, answers.pop(0) if services else "")
 
     monkeypatch.setattr(swarm, "send", refuse_web)
     lines = failure(swarm, text.replace("a:1", "a:2"))
-    assert lines == ["shop_web was not deployed: no such thing.", "Not updated: shop_web."]
+    assert lines[:2] == ["shop_web was not deployed: no such thing.", "Not updated: shop_web."]
     assert swarm.changes == [["shop_job"], []]

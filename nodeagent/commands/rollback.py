@@ -1,0 +1,70 @@
+"""The command `rollback`: deploy an earlier release of a stack. The work is in `laptop/deploy/`."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import Any
+
+from nodeagent.commands.arguments import PLAN_HELP
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster, refuse_options
+from nodeagent.commands.deploy import add_timeout_option, logins_for
+from nodeagent.commands.parser import add_command
+from nodeagent.core.errors import Exit
+from nodeagent.machine.terminal import confirm
+
+
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "rollback", run, example="nodeagent rollback demo shop --plan")
+    parser.allows_options_between_positionals = True
+    parser.set_defaults(only_reads=lambda given: given.list)
+    add_cluster_argument(parser)
+    parser.add_argument("stack", metavar="STACK", help="the stack's name")
+    parser.add_argument("--list", action="store_true", help="list the stored releases")
+    about = "the release to deploy (default: the last earlier one that was up)"
+    parser.add_argument("--to", type=int, metavar="N", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    add_timeout_option(parser)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from nodeagent.commands.diagnose import explain_service
+    from nodeagent.laptop.deploy import rollback
+    from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+    from nodeagent.laptop.deploy.target import DeployTarget
+    from nodeagent.laptop.services import find_manager
+
+    if arguments.list:
+        given = {"--to": arguments.to is not None, "--plan": arguments.plan}
+        refuse_options(given, "cannot be combined with --list")
+    cluster = open_cluster(arguments.directory)
+    server, swarm = find_manager(cluster)
+    target, directory = DeployTarget(cluster, server), cluster.directory
+    history = rollback.known_history(arguments.stack, target.read_releases(arguments.stack), swarm)
+    if arguments.list:
+        cluster.say("\n".join(rollback.list_releases(history)))
+        return Exit.OK
+    release = rollback.choose_release(history, arguments.to, directory)
+    stack = rollback.specs_of(history.stack, release, swarm)
+    request = DeployRequest(
+        stack=stack,
+        command=[
+            "nodeagent",
+            "rollback",
+            str(directory.path),
+            history.stack,
+            f"--to={release.number}",
+        ],
+        is_pruning=True,
+        timeout_s=arguments.timeout,
+        explain=partial(explain_service, cluster),
+        rollback_to=release,
+        logins=logins_for(stack, cluster),
+    )
+    deployment = Deployment(request, target, directory, cluster.clock, cluster.say)
+    if arguments.plan:
+        deployment.preview(swarm)
+    else:
+        deployment.run(swarm, partial(confirm, is_confirmed=arguments.yes))
+    return Exit.OK

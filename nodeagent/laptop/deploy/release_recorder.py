@@ -1,0 +1,74 @@
+"""Stores a deployment's release in the Swarm before it is applied, and its result afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy import releases
+from nodeagent.laptop.deploy.plan import Plan
+from nodeagent.laptop.deploy.releases import UNFINISHED, UP, Content, History, Release
+from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.shared.service_state import states_of
+
+
+@frozen_dataclass
+class ReleaseRecorder:
+    stack: str
+    target: DeployTarget
+    say: Callable[[str], None]
+
+    def store(self, plan: Plan, rollback_to: Release | None) -> History:
+        """Return the history whose current release is the plan's; raises HostError."""
+        history, content = self._read(), releases.planned_content(plan)
+        if rollback_to:
+            content = replace(rollback_to.content, rollback_to=rollback_to.number)
+        if history.current and content.is_same_as(history.current.content):
+            return self._without_surplus(history)
+        if not releases.fits(content):
+            self.say("Warning: this release is too large to be stored for `rollback`.")
+            return replace(history, has_current=False)
+        contents = [(content, UNFINISHED)]
+        if running := self._first_release(history, plan):
+            contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
+        if error := self.target.send(history.additions(contents), []).error:
+            raise HostError("store a release of", self.stack, one_line(error))
+        return self._without_surplus(self._read())
+
+    def set_result(self, history: History, result: str) -> None:
+        current = history.current
+        if current is None or current.result in (UP, result):
+            return
+        try:
+            error = self.target.send([current.with_result(result)], []).error
+        except HostError as failure:
+            error = failure.cause
+        if error:
+            self.say(one_line(f"Warning: the release's result was not stored: {error}"))
+
+    def _read(self) -> History:
+        return History.parse(self.stack, self.target.read_releases(self.stack))
+
+    def _first_release(self, history: History, plan: Plan) -> Content | None:
+        """Return the stack if it is up and has no stored release, so that it is the first."""
+        swarm = plan.seen.swarm
+        states = states_of(swarm, plan.seen.engine.now)
+        own = [
+            states[each.id]
+            for each in swarm.services
+            if each.stack == self.stack and not each.is_job
+        ]
+        is_up = own and all(each.has_its_tasks or not each.is_awaited for each in own)
+        if history.releases or not is_up:
+            return None
+        content = releases.running_content(self.stack, plan.seen)
+        return content if releases.fits(content) else None
+
+    def _without_surplus(self, history: History) -> History:
+        """Releases go before their secrets do, so each listed release can be deployed."""
+        if history.surplus:
+            self.target.run_docker("config", "rm", "--", *(each.name for each in history.surplus))
+        return history

@@ -1,0 +1,177 @@
+"""Plans `undeploy`, without side effects: what belongs to a stack, and which of it has to stay."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.laptop.deploy.object_plan import used_files
+from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.on_node import RELEASE_LABEL
+from nodeagent.laptop.deploy.releases import History
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import STACK_LABEL, Mount, SwarmService
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.shared.backups.backup_volumes import is_source_of, mounts
+
+
+@frozen_dataclass
+class StackObject:
+    """A network, config or secret, or one node's copy of a volume."""
+
+    kind: str
+    name: str
+    node: str = ""
+    stays_because: str = ""
+    needs_backup: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}" + f" on {self.node}" * bool(self.node)
+
+
+@frozen_dataclass
+class Removal:
+    """Everything that is left of a stack."""
+
+    services: Sequence[SwarmService]
+    objects: Sequence[StackObject]
+    volumes: Sequence[StackObject]
+    releases: Sequence[str]  # the names of their configs, the oldest first
+    unasked: Sequence[str]  # the nodes whose volumes are not known
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.services or self.objects or self.volumes or self.releases)
+
+    @property
+    def removed_volumes(self) -> list[StackObject]:
+        return [each for each in self.volumes if not each.stays_because]
+
+    def lines(self) -> Iterator[str]:
+        yield from (one_line(f"service {each.name}: remove") for each in self.services)
+        for each in (*self.objects, *self.volumes):
+            outcome = f"stays, {each.stays_because}" if each.stays_because else "remove"
+            yield one_line(f"{each}: {outcome}")
+        if self.releases:
+            yield "The stack's stored releases are removed too."
+        if self.unasked:
+            yield f"Warning: it is not known which volumes are on {', '.join(self.unasked)}."
+
+
+def plan_removal(
+    seen: Observation, nodes: Mapping[str, NodeListings], history: History, *, with_volumes: bool
+) -> Removal:
+    stack, services = history.stack, sorted(seen.swarm.services, key=lambda each: each.name)
+    own = [each for each in services if each.stack == stack]
+    others = [each for each in services if each.stack != stack]
+    latest = history.current.content.swarm_services if history.current else []
+    earlier = [service for each in history.releases for service in each.content.swarm_services]
+    finder = _VolumeFinder(stack, [*own, *latest], earlier, others)
+    volumes = []
+    for node in sorted(nodes):
+        for volume in finder.on_node(node, nodes[node]):
+            reason = volume.stays_because or ("" if with_volumes else "without --volumes")
+            volumes.append(replace(volume, stays_because=reason))
+    releases = [
+        (entry.get("CreatedAt", ""), entry["Spec"]["Name"])
+        for entry in seen.engine.files.get("config", ())
+        if _stack_of(entry["Spec"]) == stack and RELEASE_LABEL in entry["Spec"]["Labels"]
+    ]
+    unasked = sorted({node.name for node in seen.swarm.nodes} - nodes.keys())
+    objects = list(_objects(stack, seen, others))
+    return Removal(own, objects, volumes, [name for _, name in sorted(releases)], unasked)
+
+
+def _stack_of(spec: JsonObject) -> str:
+    return str(nested_object(spec, "Labels").get(STACK_LABEL, ""))
+
+
+def _because_of(users: Sequence[str]) -> str:
+    return f"because {users[0]} uses it" if users else ""
+
+
+def _objects(
+    stack: str, seen: Observation, others: Sequence[SwarmService]
+) -> Iterator[StackObject]:
+    for network in sorted(seen.engine.networks, key=lambda each: str(each["Name"])):
+        if _stack_of(network) == stack and network.get("Scope") == "swarm":
+            id_ = network["Id"]
+            users = [
+                each.name for each in others if any(n.network_id == id_ for n in each.networks)
+            ]
+            yield StackObject("network", network["Name"], stays_because=_because_of(users))
+    for kind, entries in seen.engine.files.items():
+        for spec in sorted((each["Spec"] for each in entries), key=lambda each: each["Name"]):
+            if _stack_of(spec) == stack and RELEASE_LABEL not in spec["Labels"]:
+                users = [each.name for each in others if (kind, spec["Name"]) in used_files([each])]
+                yield StackObject(kind, spec["Name"], stays_because=_because_of(users))
+
+
+@frozen_dataclass
+class _VolumeFinder:
+    """Finds a stack's volumes by their label, and by the mounts of its services and releases.
+
+    A volume that existed before the stack, such as one from Compose, does not have the label.
+    """
+
+    stack: str
+    current: Sequence[SwarmService]  # the stack's services, and those of its last release
+    earlier: Sequence[SwarmService]
+    others: Sequence[SwarmService]  # of the cluster
+
+    def on_node(self, node: str, listed: NodeListings) -> Iterator[StackObject]:
+        containers = list(map(ListedContainer, listed.containers))
+        for volume in sorted(map(Volume, listed.volumes), key=lambda each: each.name):
+            # The last release decides whether a volume is external or disposable.
+            users = _users(self.current, volume) or _users(self.earlier, volume)
+            if volume.is_anonymous or not (users or _stack_of(volume.data) == self.stack):
+                continue
+            reason = self._why_it_stays(volume, users, containers)
+            needs_backup = any(mounts(each, volume.name) for each in users or [_mounting(volume)])
+            yield StackObject("volume", volume.name, node, reason, needs_backup)
+
+    def _why_it_stays(
+        self, volume: Volume, users: Sequence[SwarmService], containers: Sequence[ListedContainer]
+    ) -> str:
+        own_mounts = [mount for user in users for mount in _mounts_of(user, volume)]
+        if any(mount.volume_labels.get(STACK_LABEL) != self.stack for mount in own_mounts):
+            return "because it is external"
+        if _stack_of(volume.data) not in ("", self.stack):
+            return f"because the stack {_stack_of(volume.data)} has created it"
+        if volume.driver != "local":
+            return "because its plugin might delete data that has no backup"
+        own = {service.name for service in (*self.current, *self.earlier)}
+        foreign = [each for each in containers if each.service not in own]
+        foreign = [each for each in foreign if _stack_of(each.data) != self.stack]
+        names = [each.name for each in _users(self.others, volume)]
+        names += [c.name for c in foreign if any(m.source == volume.name for m in c.mounts)]
+        return _because_of(names)
+
+
+def _mounts_of(service: SwarmService, volume: Volume) -> list[Mount]:
+    return [each for each in service.template.mounts if is_source_of(each.source, volume.name)]
+
+
+def _users(services: Sequence[SwarmService], volume: Volume) -> list[SwarmService]:
+    """Include the services that mount the volume's directory by its path."""
+    directory = PurePosixPath(volume.mount_point or "/dev/null")
+    return [
+        service
+        for service in services
+        if _mounts_of(service, volume)
+        or any(
+            PurePosixPath(each.source).is_relative_to(directory) for each in service.template.mounts
+        )
+    ]
+
+
+def _mounting(volume: Volume) -> SwarmService:
+    """Return a service that mounts a volume as it is, to apply the rules for backups to it."""
+    options = {"Labels": volume.labels, "DriverConfig": {"Options": volume.options}}
+    mount = {"Type": "volume", "Source": volume.name, "VolumeOptions": options}
+    return SwarmService.with_spec({"TaskTemplate": {"ContainerSpec": {"Mounts": [mount]}}})

@@ -1,0 +1,135 @@
+"""`rollback`: turns a stored release into a stack's specs, which are deployed as any others.
+
+This module has no side effects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.quantities import format_time
+from nodeagent.laptop.deploy.object_plan import used_files
+from nodeagent.laptop.deploy.plan import Plan
+from nodeagent.laptop.deploy.read.project import Place
+from nodeagent.laptop.deploy.refusal import Refusal, unknown_stack_error
+from nodeagent.laptop.deploy.releases import UNFINISHED, History, Release
+from nodeagent.laptop.deploy.specs import FileSpec, NetworkSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups.backup_volumes import named_volumes
+from nodeagent.shared.swarm_listing import SwarmListing
+
+_ENGINES_NETWORKS = ("host", "bridge", "none")
+
+
+def known_history(stack: str, entries: Sequence[JsonObject], swarm: SwarmListing) -> History:
+    """Return a stack's releases; raises UsageError if there is no such stack."""
+    if not entries and all(service.stack != stack for service in swarm.services):
+        raise unknown_stack_error(stack, swarm)
+    history = History.parse(stack, entries)
+    if not history.releases:
+        raise RefusedError(f"stack {stack} has no stored release yet: its next `deploy` stores one")
+    return history
+
+
+def choose_release(history: History, number: int | None, directory: ClusterDirectory) -> Release:
+    """Return the release to deploy; raises UsageError or RefusedError if there is none."""
+    current, listing = history.releases[-1], directory.command("rollback", history.stack, "--list")
+    by_number = {release.number: release for release in history.releases}
+    interrupted = current.content.rollback_to if current.result == UNFINISHED else 0
+    if interrupted and number in (None, interrupted):
+        return by_number.get(interrupted, current)
+    if number is None:
+        if history.previous is None:
+            raise RefusedError(
+                f"stack {history.stack} has no earlier release that was up. To list its "
+                f"releases:\n  {listing}"
+            )
+        return history.previous
+    if number not in by_number:
+        numbers = ", ".join(map(str, by_number))
+        raise UsageError(f"stack {history.stack} has no release {number}; it has {numbers}")
+    return by_number[number]
+
+
+def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
+    """Jobs are left as they are. Configs and secrets are referred to as if they were external."""
+    content, place = release.content, Place(f"release {release.number}")
+    jobs = {each.name for each in (*content.swarm_services, *swarm.services) if each.is_job}
+    jobs &= content.services.keys()
+    services = [
+        ServiceSpec(
+            name.removeprefix(f"{stack}_"),
+            place,
+            stored.spec,
+            {other: it for other, it in stored.depends_on.items() if other not in jobs},
+            keeps_digest=True,
+        )
+        for name, stored in content.services.items()
+        if name not in jobs
+    ]
+    used = {network.network_id for each in services for network in each.service.networks}
+    networks = [
+        NetworkSpec(name, place, name, content.networks.get(name))
+        for name in sorted(used.difference(_ENGINES_NETWORKS))
+    ]
+    files = [
+        FileSpec("secret" if kind == "secret" else "config", name, place, name, None)
+        for kind, name in sorted(used_files([each.service for each in services]))
+    ]
+    notes = [f"This returns stack {stack} to release {release.number} of {_time(release)}."]
+    if jobs:
+        notes.append(f"Jobs are not run again, and not undone: {', '.join(sorted(jobs))}.")
+    notes += _describe_other_volumes([each.service for each in services], stack, swarm)
+    inactive = [*jobs, *content.others]
+    return StackSpecs(stack, services, networks, files, inactive_services=inactive, notes=notes)
+
+
+def _describe_other_volumes(
+    services: list[SwarmService], stack: str, swarm: SwarmListing
+) -> Iterator[str]:
+    present = [each for each in swarm.services if each.stack == stack]
+    used_now = {name for each in present for name in named_volumes(each)}
+    used_then = {name for each in services for name in named_volumes(each)}
+    for name in sorted(used_then - used_now):
+        yield f"Warning: that release uses the volume {name}, with the data that it last had."
+    for name in sorted(used_now - used_then):
+        yield f"Warning: that release does not use the volume {name}, which keeps its data."
+
+
+def refuse_empty_volumes(plan: Plan, directory: ClusterDirectory) -> Iterator[Refusal]:
+    """A deployment creates a missing volume, but an earlier release had data in it."""
+    for volume in plan.volumes.new_volumes:
+        user = next(each for each in plan.stack.services if volume in named_volumes(each.service))
+        advice = [
+            "To restore its last backup first:",
+            f"  {directory.command('restore', f'volume/{volume}')}",
+            "To start without that data, deploy the file of that release instead.",
+        ]
+        yield Refusal(user.problem(f"its volume {volume} no longer exists"), advice)
+
+
+def list_releases(history: History) -> Iterator[str]:
+    """Yield the lines of `--list`, the newest release first."""
+    for index, release in reversed(list(enumerate(history.releases))):
+        remarks = [release.result]
+        if release.content.rollback_to:
+            remarks.append(f"a rollback to {release.content.rollback_to}")
+        if release is history.current or release is history.previous:
+            remarks.append("current" if release is history.current else "previous")
+        yield one_line(f"Release {release.number}, {_time(release)}: {', '.join(remarks)}")
+        if index == 0:
+            continue
+        for name, changes in release.content.changes_since(history.releases[index - 1].content):
+            if changes in (["added"], ["removed"]):
+                yield one_line(f"  {name}: {changes[0]}")
+            else:
+                yield one_line(f"  {name}:")
+                yield from (f"    {one_line(change)}" for change in changes)
+
+
+def _time(release: Release) -> str:
+    return format_time(release.created_at)

@@ -1,0 +1,259 @@
+"""`undeploy`: removes a stack, and on request its volumes, after their last backup.
+
+It keeps no state of its own. The stored releases are removed last, so a command that was
+interrupted finds the same volumes when it is run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Done
+from nodeagent.laptop.deploy import releases
+from nodeagent.laptop.deploy.apply import live_tasks, wait_until_stopped
+from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.refusal import unknown_stack_error
+from nodeagent.laptop.deploy.releases import History
+from nodeagent.laptop.deploy.removal_plan import Removal, StackObject, plan_removal
+from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.laptop.deploy.volume_plan import VolumePlanner
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Clock
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmTask
+from nodeagent.shared.backups.backup_volumes import named_volumes
+from nodeagent.shared.maintenance_lock import describe_user
+from nodeagent.shared.records.kv_keys import KvKeys, keys_of
+from nodeagent.shared.reports.backup_list import BackupListing
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.locks import Claim, DataLock
+
+TIMEOUT_S = 600.0  # for the lock, and for containers to stop
+IN_USE_TIMEOUT_S = 30.0  # for the Swarm to remove the tasks and containers that have stopped
+POLL_S = 1.0
+
+
+@frozen_dataclass
+class _Survey:
+    seen: Observation
+    history: History
+    removal: Removal
+    has_storage: bool
+
+
+@frozen_dataclass
+class Undeployment:
+    """One run of the command. Its methods raise UsageError, RefusedError and HostError."""
+
+    stack: str
+    with_volumes: bool
+    target: DeployTarget
+    directory: ClusterDirectory
+    clock: Clock
+    say: Callable[[str], None]
+
+    def preview(self) -> None:
+        self._print(self._survey())
+        self.say("Nothing was changed. To remove the stack, leave out --plan.")
+
+    def run(self, confirm: Callable[[str], None]) -> None:
+        confirmed = self._survey()
+        self._print(confirmed)
+        count = len({each.name for each in confirmed.removal.removed_volumes})
+        volumes = f", and the data in {count} volume{'s' * (count > 1)}" * bool(count)
+        confirm(f"Remove stack {self.stack}{volumes}?")
+        names = tuple(sorted({each.name for each in confirmed.removal.volumes}))
+        claim = Claim(
+            f"undeploy {self.stack}", describe_user(self.clock.now()), (self.stack,), names
+        )
+        lock = DataLock(self.target.consul(is_patient=True), self._keys, self.clock, claim)
+        with lock.held(self.say, TIMEOUT_S):
+            survey = self._survey()
+            if not set(survey.removal.lines()) <= set(confirmed.removal.lines()):
+                raise RefusedError(
+                    "the stack has changed meanwhile, so nothing was removed: run this again"
+                )
+            self._remove(survey, lock.confirm)
+
+    @property
+    def _keys(self) -> KvKeys:
+        return keys_of(self.directory.cluster_name())
+
+    # -- Planning
+
+    def _survey(self) -> _Survey:
+        target, swarm = self.target, self.target.read_swarm()[0]
+        own = [service for service in swarm.services if service.stack == self.stack]
+        engine = target.read_engine({}, [n.network_id for each in own for n in each.networks])
+        locations = target.read_records(Locations(swarm, self._keys, {}))
+        seen = Observation(locations, target.server.name, engine)
+        history = History.parse(self.stack, target.read_releases(self.stack))
+        nodes = target.list_nodes(swarm.nodes)
+        removal = plan_removal(seen, nodes, history, with_volumes=self.with_volumes)
+        if removal.is_empty:
+            raise unknown_stack_error(self.stack, swarm)
+        self._refuse_unfinished_restores(locations, removal)
+        if self.with_volumes:
+            self._refuse_unreachable_volumes(locations, removal, history)
+        has_repositories = any(
+            key.startswith(self._keys.repository("")) for key in locations.entries
+        )
+        has_storage = has_repositories or bool(self.directory.storage_address())
+        return _Survey(seen, history, removal, has_storage)
+
+    def _refuse_unfinished_restores(self, locations: Locations, removal: Removal) -> None:
+        planner = VolumePlanner(self.stack, removal.services, locations, self.directory, ())
+        for refusal in planner.refuse_unfinished_restores():
+            lines = [
+                f"stack {self.stack} was not removed, because {refusal.message}.",
+                *refusal.advice,
+            ]
+            raise RefusedError("\n".join(map(one_line, lines)))
+
+    def _refuse_unreachable_volumes(
+        self, locations: Locations, removal: Removal, history: History
+    ) -> None:
+        latest = history.current.content.swarm_services if history.current else []
+        for name in (name for each in (*removal.services, *latest) for name in named_volumes(each)):
+            for node in (each for each in locations.nodes_of(name) if each.name in removal.unasked):
+                raise RefusedError(
+                    f"stack {self.stack} was not removed, because its volume {name} is on "
+                    f"{node.name}, which cannot be reached. Start that node, or keep the volumes:\n"
+                    f"  {self.directory.command('undeploy', self.stack)}"
+                )
+
+    def _print(self, survey: _Survey) -> None:
+        for line in survey.removal.lines():
+            self.say(line)
+        removed = survey.removal.removed_volumes
+        if survey.has_storage and any(each.needs_backup for each in removed):
+            self.say("The volumes are backed up after the services have stopped.")
+        if lost := {
+            each.name for each in removed if not (each.needs_backup and survey.has_storage)
+        }:
+            reason = "" if survey.has_storage else ", because the cluster has no backup storage"
+            self.say(
+                one_line(f"Warning: no last backup is made of {', '.join(sorted(lost))}{reason}.")
+            )
+
+    # -- Removing
+
+    def _remove(self, survey: _Survey, confirm_lock: Callable[[], None]) -> None:
+        removal, target = survey.removal, self.target
+        saved = [
+            each for each in removal.removed_volumes if each.needs_backup and survey.has_storage
+        ]
+        stored = list(removal.releases)
+        if removal.services:
+            confirm_lock()
+            stored += self._store_services(survey)
+            if saved:
+                self._back_up_services()
+                confirm_lock()
+            self.say(f"Removing the services of stack {self.stack}.")
+            target.run_docker("service", "rm", *(service.id for service in removal.services))
+        find = partial(self._own_tasks, {service.id for service in removal.services})
+        wait_until_stopped(find, target, self.directory, self.clock, self.say, TIMEOUT_S)
+        if saved:
+            self._back_up_volumes(saved)
+        for each in (*removal.removed_volumes, *removal.objects):
+            if not each.stays_because:
+                confirm_lock()
+                self._remove_object(each, survey.seen.swarm)
+        if stored:
+            target.run_docker("config", "rm", "--", *stored)
+        self._report(survey, saved)
+
+    def _own_tasks(self, service_ids: Collection[str], swarm: SwarmListing) -> list[SwarmTask]:
+        """After an interruption, only their label shows that tasks are this stack's."""
+        return [
+            task
+            for task in live_tasks(swarm)
+            if task.service_id in service_ids or task.template.labels.get(STACK_LABEL) == self.stack
+        ]
+
+    def _store_services(self, survey: _Survey) -> list[str]:
+        """Store the services as a release, since only they show which volumes are external."""
+        content = releases.running_content(self.stack, survey.seen)
+        requests = survey.history.additions(
+            [(content, releases.UNFINISHED)] * releases.fits(content)
+        )
+        if error := self.target.send(requests, []).error:
+            raise HostError("store a release of", self.stack, error)
+        return [request.name for request in requests]
+
+    def _back_up_services(self) -> None:
+        """A restore creates the services from the last cluster backup that has them."""
+        self.say("Backing up the cluster, with the stack's services and secrets.")
+        before, after, _ = self.target.back_up()
+        if not {each.name for each in after.backups} - {each.name for each in before.backups}:
+            backup = self.directory.command("backup", "--now")
+            raise RefusedError(
+                f"the backup has failed, so nothing was removed. To see why:\n  {backup}"
+            )
+
+    def _back_up_volumes(self, volumes: Sequence[StackObject]) -> None:
+        """Raise RefusedError unless each has a new backup. Other volumes' failures do not count."""
+        self.say("Backing up the volumes.")
+        stopped_at = self.target.read_swarm()[1]
+        before, after, has_succeeded = self.target.back_up()
+        since = 0.0 if has_succeeded else stopped_at
+        missing = [
+            each
+            for each in volumes
+            if _taken_at(after, each) <= max(_taken_at(before, each), since)
+        ]
+        if missing:
+            lines = [
+                f"no volume was removed, because there is no new backup of the {missing[0]}.",
+                "The services are removed. To see the backups' errors, and to continue:",
+                f"  {self.directory.command('backup')}",
+                f"  {self.directory.command('undeploy', self.stack, '--volumes')}",
+                "Or, to give up the data that has no backup, first run:",
+                *(f"  {self._removal_command(each)}" for each in missing),
+            ]
+            raise RefusedError("\n".join(map(one_line, lines)))
+
+    def _removal_command(self, each: StackObject) -> str:
+        words = ("--", "docker", each.kind, "rm", each.name)
+        return self.directory.command("ssh", *filter(None, [each.node]), *words)
+
+    def _remove_object(self, each: StackObject, swarm: SwarmListing) -> None:
+        node = swarm.ready_node(each.node)
+        for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=IN_USE_TIMEOUT_S):
+            try:
+                self.target.run_docker(each.kind, "rm", "--", each.name, node=node)
+            except HostError as error:
+                cause = error.cause
+            else:
+                self.say(one_line(f"Removed the {each}."))
+                return
+        title = one_line(f"the {each} could not be removed: {cause}")
+        raise RefusedError(f"{title}. Fix that, and run this again.")
+
+    def _report(self, survey: _Survey, saved: Sequence[StackObject]) -> None:
+        removal = survey.removal
+        if staying := [each for each in removal.volumes if each.stays_because]:
+            self.say("These volumes stay:")
+            self.say("\n".join(one_line(f"  {each.name} on {each.node}") for each in staying))
+        if saved and (removal.services or removal.releases):
+            self.say("To restore the stack and its data:")
+            self.say(f"  {self.directory.command('restore', self.stack)}")
+        elif saved:
+            self.say("To restore the data:")
+            for name in dict.fromkeys(each.name for each in saved):
+                self.say(f"  {self.directory.command('restore', f'volume/{name}')}")
+        self.say(Done(f"Stack {self.stack} is removed."))
+
+
+def _taken_at(listing: BackupListing, volume: StackObject) -> float:
+    """Return the time of a volume's last backup; 0 if it has none, or the last attempt failed."""
+    for each in listing.stored_volumes:
+        if (each.name, each.node) == (volume.name, volume.node) and not each.is_lost:
+            return 0.0 if each.problems else each.taken_at
+    return 0.0

@@ -1,0 +1,140 @@
+"""Which volumes `undeploy` removes. The histories interrupt it, and restore the rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.laptop.deploy.undeploy import Undeployment
+from nodeagent.machine.swarm.services import STACK_LABEL
+from tests.unit.histories.operators import Directory
+from tests.unit.laptop.deploy.simulated_swarm import NODE, SimulatedSwarm
+
+MOUNTED = ("data", "external", "from_compose", "shared", "in_container", "by_path", "scratch")
+SHOP = f"""
+services:
+  db:
+    image: db
+    deploy: {{mode: global}}
+    volumes: [{", ".join(f"{{type: volume, source: {n}, target: /{n}}}" for n in MOUNTED)}]
+volumes:
+  external: {{external: true, name: shop_external}}
+  scratch: {{labels: [nodeagent.disposable=true]}}
+"""
+BLOG = """
+services:
+  web:
+    image: web
+    deploy: {mode: global}
+    networks: [shop_default]
+    volumes:
+      - {type: volume, source: shop_shared, target: /a, read_only: true}
+      - {type: bind, source: /volumes/shop_by_path/files, target: /b, read_only: true}
+volumes: {shop_shared: {external: true}}
+networks: {shop_default: {external: true}}
+"""
+
+
+class WithStorage(Directory):
+    def storage_address(self):
+        return "rest:storage"
+
+
+class Cluster(SimulatedSwarm):
+    def __init__(self):
+        super().__init__()
+        for name, text in {"shop": SHOP, "blog": BLOG}.items():
+            self.send(self.plan(text, name=name).objects.requests, [])
+            for change in self.plan(text, name=name).services:
+                self.services[change.name] = {"ID": change.name, "Spec": change.spec}
+        labels = {f"shop_{name}": {STACK_LABEL: "shop"} for name in (*MOUNTED, "old")}
+        labels |= {"shop_from_compose": {}, "shop_of_another": {STACK_LABEL: "shop_of"}}
+        self.volumes = [
+            {
+                "Name": name,
+                "Driver": "local",
+                "Labels": labels[name],
+                "Mountpoint": f"/volumes/{name}",
+            }
+            for name in labels
+        ]
+        self.backups, self.failing = 0, ""
+
+    def list_nodes(self, _nodes):
+        mounts = [{"Type": "volume", "Name": "shop_in_container"}]
+        container = {"Names": ["/tool"], "State": "exited", "Mounts": mounts}
+        return {NODE.name: NodeListings("", tuple(self.volumes), (container,), (), {}, {})}
+
+    def run_docker(self, *words, node=None):
+        self.volumes = [each for each in self.volumes if not node or each["Name"] != words[-1]]
+        super().run_docker(*words)
+
+    def back_up(self):
+        def listing(number):
+            volumes = [
+                SimpleNamespace(name=each["Name"], node=NODE.name, is_lost=False, taken_at=number)
+                for each in self.volumes
+            ]
+            for each in volumes:
+                each.problems = ["the storage is full"] * (each.name == self.failing)
+            return SimpleNamespace(backups=[SimpleNamespace(name=number)], stored_volumes=volumes)
+
+        self.changes.append(["backup"])
+        self.backups += 1
+        return listing(self.backups), listing(self.backups + 1), True
+
+    def undeploy(self, *, with_volumes=True, directory=WithStorage):
+        this: Any = self
+        self.changes, self.said = [], []
+        own = (directory(Path("demo"), Mock()), self.clock, self.said.append)
+        Undeployment("shop", with_volumes, this, *own).run(self.said.append)
+        return [change for [change] in self.changes]
+
+
+def test_only_the_stacks_own_unused_volumes_are_removed_and_after_a_backup():
+    cluster = Cluster()
+    assert cluster.undeploy() == [
+        *("backup", "service rm shop_db", "backup"),
+        *(f"volume rm -- shop_{name}" for name in ("data", "from_compose", "old", "scratch")),
+    ]
+    assert [line for line in cluster.said if "stays" in line or "Warning" in line] == [
+        "network shop_default: stays, because blog_web uses it",
+        "volume shop_by_path on alder: stays, because blog_web uses it",
+        "volume shop_external on alder: stays, because it is external",
+        "volume shop_in_container on alder: stays, because tool uses it",
+        "volume shop_shared on alder: stays, because blog_web uses it",
+        "Warning: no last backup is made of shop_scratch.",
+    ]
+    assert "Remove stack shop, and the data in 4 volumes?" in cluster.said
+    assert cluster.said[-2:] == ["  nodeagent restore demo shop", "Stack shop is removed."]
+
+
+def test_without_the_option_all_volumes_stay_and_are_listed():
+    cluster = Cluster()
+    assert cluster.undeploy(with_volumes=False) == ["service rm shop_db"]
+    assert "  shop_data on alder" in cluster.said[-2]
+
+
+def test_without_storage_the_question_follows_a_warning():
+    cluster = Cluster()
+    assert "backup" not in cluster.undeploy(directory=Directory)
+    question = cluster.said.index("Remove stack shop, and the data in 4 volumes?")
+    assert "because the cluster has no backup storage" in cluster.said[question - 1]
+
+
+def test_a_failed_backup_keeps_all_volumes_and_the_next_run_knows_the_same_ones():
+    cluster = Cluster()
+    cluster.failing = "shop_old"
+    with pytest.raises(RefusedError, match="nodeagent ssh demo alder -- docker volume rm shop_old"):
+        cluster.undeploy()
+    assert len(cluster.volumes) == 9
+    cluster.failing = ""
+    assert [each.split()[-1] for each in cluster.undeploy()] == [
+        *("backup", "shop_data", "shop_from_compose", "shop_old", "shop_scratch")
+    ]
