@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,21 +10,16 @@ SECTIONS = ("networks", "volumes", "configs", "secrets")
 Entry = dict[str, Any]
 
 
-def fill_in(model: Entry, directory: str, variables: Mapping[str, str]) -> None:
+def fill_in(model: Entry, variables: Mapping[str, str]) -> None:
     services = model.setdefault("services", {}).values()
     for service in services:
         _fill_in_service(service)
         if "build" in service:
-            _fill_in_build(service["build"], directory, variables)
+            _fill_in_build(service["build"], variables)
     if any("default" in service.get("networks", ()) for service in services):
         model.setdefault("networks", {}).setdefault("default", {})
     for network in model.get("networks", {}).values():
         network.setdefault("ipam", {})
-    for volume in model.get("volumes", {}).values():
-        options = volume.get("driver_opts", {})
-        is_bind = volume.get("driver") == "local" and options.get("o") == "bind"
-        if is_bind and options.get("device", "/").startswith("."):
-            options["device"] = os.path.normpath(os.path.join(directory, options["device"]))
     for section in SECTIONS:
         for key, entry in model.get(section, {}).items():
             if entry.get("external"):
@@ -79,8 +73,7 @@ def _implied_dependencies(service: Entry) -> Iterator[tuple[str, Entry]]:
             yield source.partition(":")[0], {}
 
 
-def _fill_in_build(build: Entry, directory: str, variables: Mapping[str, str]) -> None:
-    build.setdefault("context", directory)
+def _fill_in_build(build: Entry, variables: Mapping[str, str]) -> None:
     if "dockerfile_inline" not in build:
         build.setdefault("dockerfile", "Dockerfile")
     for name, value in build.pop("args", {}).items():

@@ -64,7 +64,7 @@ def read_project(
     except document.LimitError as error:
         raise error.in_file(str(paths[0])) from None
     model["name"] = name
-    defaults.fill_in(model, os.path.abspath(directory), variables)
+    defaults.fill_in(model, variables)
     return Project(
         name=name,
         paths=paths,
@@ -137,7 +137,7 @@ class _Output:
         needless = _used_by([services[key] for key in inactive]) - _used_by(active.values())
         entries = {key: node for key, node in tree.value.items() if key != "version"}
         if services:
-            folded = {key: with_env_files(active[key], variables) for key in active}
+            folded = {key: with_env_files(_with_context(active[key]), variables) for key in active}
             entries["services"] = entries["services"].with_value(folded)
         for section in defaults.SECTIONS:
             if node := tree.child(section):
@@ -145,10 +145,6 @@ class _Output:
         for key, service in active.items():
             self._find_local_mounts(key, service)
         model: dict[str, Any] = self._write(tree.with_value(entries), ())
-        if not model.get("services") and not self.problems:
-            hint = "select a profile with --profile" if inactive else "begin with `services:`"
-            message = "has no active services" if inactive else "has no services"
-            self.problems.append(Problem(tree.place.file, None, "", message, hint))
         return model
 
     def _read_resources(self, node: Node, section: str, needless: set[tuple[str, str]]) -> Node:
@@ -221,6 +217,16 @@ def _is_active(service: Node, profiles: Collection[str]) -> bool:
     """A service whose profiles cannot be read is active, so that its problem is reported."""
     own = service.get("profiles")
     return not own or "*" in profiles or any(it.problems or it.value in profiles for it in own)
+
+
+def _with_context(service: Node) -> Node:
+    """Fill in the default of `build.context`, which is another directory in an included file."""
+    build = service.child("build")
+    if build is None:
+        return service
+    context = build.with_tree(os.path.abspath(service.scope.directory))
+    build = build.with_value({"context": context} | build.value)
+    return service.with_value(service.value | {"build": build})
 
 
 def _used_by(services: Collection[Node]) -> set[tuple[str, str]]:

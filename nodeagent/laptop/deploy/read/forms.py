@@ -165,6 +165,26 @@ def _or_null(form: Form) -> Form:
     return lambda node: node if node.value is None else form(node)
 
 
+def _or_ignored(form: Form) -> Form:
+    """Return the form of a key at which 0.5.0 ignored a wrong value."""
+
+    def read(node: Node) -> Node:
+        try:
+            return form(node)
+        except FormError as error:
+            message = f"`{node.key}` is ignored, because it is not {error.expected}"
+            return node.ignored(message, f"such as {error.example}")
+
+    return read
+
+
+def _rounded_down(form: Form) -> Form:
+    """Return the form of a whole number for which Docker's client also accepts a fraction."""
+    return lambda node: form(
+        node.with_value(node.value // 1) if type(node.value) is float else node
+    )
+
+
 def _each(keys: str, form: Form) -> dict[str, Form]:
     return dict.fromkeys(keys.split(), form)
 
@@ -212,14 +232,6 @@ def _device_count(node: Node) -> Node:
 
 def _gpus(node: Node) -> Node:
     return _list(_DEVICE_REQUEST)(node.with_tree([{}]) if node.value == "all" else node)
-
-
-def _shm_size(node: Node) -> Node:
-    """Docker's client deploys a service with any text here."""
-    try:
-        return size(node)
-    except FormError:
-        return node.ignored("`shm_size` is ignored, because it is not a size", "such as 64m")
 
 
 def _mount(node: Node) -> Node:
@@ -298,7 +310,9 @@ _MOUNT = _record(
         "image": _record({"subpath": text}),
     }
 )
-_FILE_REFERENCE = _record({**_each("source target uid gid", text), "mode": values.file_mode})
+_FILE_REFERENCE = _record(
+    {**_each("source target uid gid", text), "mode": _rounded_down(values.file_mode)}
+)
 _FILE_REFERENCES = _list(_required("source", _text_as("source", _FILE_REFERENCE)))
 _ATTACHMENT = _record(
     {
@@ -313,7 +327,7 @@ _HEALTHCHECK = _record(
     {
         "test": _health_test,
         **_each("interval timeout start_period start_interval", duration),
-        "retries": count,
+        "retries": _rounded_down(count),
         "disable": boolean,
     },
     keeps="interval timeout start_period start_interval retries",
@@ -342,7 +356,9 @@ _RESOURCES = _record(
         "pids": integer,
         "devices": _list(_DEVICE_REQUEST),
         "generic_resources": _list(
-            _record({"discrete_resource_spec": _record({"kind": text, "value": integer})})
+            _record(
+                {"discrete_resource_spec": _record({"kind": text, "value": _rounded_down(integer)})}
+            )
         ),
     }
 )
@@ -411,7 +427,9 @@ _BLKIO = _record(
         ),
     }
 )
-_ENV_FILE = _closed_record({"path": text, "required": boolean, "format": text}, Node.ignored)
+_ENV_FILE = _closed_record(
+    {"path": text, "required": _or_ignored(boolean), "format": _or_ignored(text)}, Node.ignored
+)
 _EXTENDS = _closed_record(_each("service file", text), Node.refused)
 _INCLUDE = _closed_record(
     {**_each("path env_file", _TEXT_OR_TEXTS), "project_directory": text}, Node.refused
@@ -458,7 +476,7 @@ _SERVICE = _record(
         "ports": _list(_required("target", _PORT), short_syntax.ports),
         "provider": _record({"type": text, "options": _named(_one_or_list(setting))}),
         "scale": count,
-        "shm_size": _shm_size,
+        "shm_size": _or_ignored(size),
         "stop_grace_period": duration,
         "storage_opt": _named(setting),
         "ulimits": _named(_ulimit),

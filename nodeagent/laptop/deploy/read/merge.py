@@ -23,6 +23,7 @@ _IDENTITIES: dict[str, Callable[[Node], Hashable]] = {
     **dict.fromkeys(_UNIQUE_TEXTS, lambda item: item.value),
     "tmpfs": lambda item: item.value.partition("=")[0],
     "env_file": lambda item: (item.scope.directory, item.get("path")),
+    "label_file": lambda item: (item.scope.directory, item.value),
     "devices": lambda item: item.get("target") or object(),
     "volumes": lambda item: item.get("target") or object(),
     "configs": lambda item: item.get("target") or f"/{item.get('source')}",
@@ -43,7 +44,7 @@ def merge(base: Node, later: Node, keys: Keys = ()) -> Node:
     if isinstance(base.value, list) and isinstance(later.value, list):
         if keys[0] == "networks" and keys[2:] == ("ipam", "config"):
             return _merge_pools(base, later)
-        return later.with_value(base.value + later.value)
+        return later.with_value(base.value + _new_items(base, later))
     if not isinstance(base.value, dict) or not isinstance(later.value, dict | None):
         return later
     if later.value is None:
@@ -89,6 +90,20 @@ def _is_replaced(base: Node, later: Node, keys: Keys) -> bool:
     return keys[-1] in REPLACED_KEYS or keys[2:-1] == ("ulimits",)
 
 
+def _new_items(base: Node, later: Node) -> list[Node]:
+    """Return the items of a later list, except for those that would only be repeated."""
+    if later.key in _IDENTITIES:
+        return list(later.value)
+    earlier = {_content(item) for item in base.value}
+    return [item for item in later.value if item.is_left_out or _content(item) not in earlier]
+
+
+def _content(node: Node) -> Hashable:
+    if isinstance(node.value, dict):
+        return frozenset((key, _content(inner)) for key, inner in node.value.items())
+    return tuple(map(_content, node.value)) if isinstance(node.value, list) else (node.value,)
+
+
 def _merge_pools(base: Node, later: Node) -> Node:
     """Only the later file's subnets remain, each with its earlier settings."""
     earlier = {pool.get("subnet"): pool for pool in base.value}
@@ -105,7 +120,8 @@ def _inherited_entries(base: Node, later: Node, section: str) -> dict[str, Node]
     It takes nothing if the two contradict each other. Compose refuses that, and for Docker's client
     the later definition always replaces the earlier one.
     """
-    origins = [_origin(each, section) for each in (base, later)]
+    rest = base.with_value({key: base.value[key] for key in base.value if key not in later.value})
+    origins = [_origin(each, section) for each in (rest, later)]
     if all(origins) and origins[0] != origins[1]:
         return {}
     entries = dict(base.value)

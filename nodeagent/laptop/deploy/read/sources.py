@@ -23,7 +23,7 @@ MAX_INCLUDES = 1000  # a file counts each time that it is included
 
 _REMOTE = re.compile(r"[\w+-]+://|git@")
 
-Link = tuple[str, str]  # in a chain of `extends`: a file's real path, and a service
+Link = tuple[int, str]  # in a chain of `extends`: the id of a file's content, and a service
 
 
 class Sources:
@@ -122,9 +122,7 @@ class Sources:
         if extends is None or any(node.problems for node in extends.walk()):
             return service
         try:
-            base = self._base(
-                content, extends, (*chain, (os.path.realpath(content.place.file), key))
-            )
+            base = self._base(content, extends, (*chain, (id(content), key)))
         except SpecError as error:
             failed = extends._replace(value=None, problems=tuple(problems_at(extends, error, "")))
             return service.with_value(service.value | {"extends": failed})
@@ -136,7 +134,7 @@ class Sources:
         key, file = extends.get("service"), extends.child("file")
         if file:
             content = self._base_file(_file_at(file, ""), file.scope)
-        if (os.path.realpath(content.place.file), key) in chain:
+        if (id(content), key) in chain:
             raise _error(extends, "", "the services extend each other", "remove one `extends`")
         if len(chain) > MAX_LEVELS:
             raise document.LimitError(f"more than {MAX_LEVELS} levels of `extends`")

@@ -31,11 +31,12 @@ WINDOWS_PATH = re.compile(r"[A-Za-z]:[\\/]|\\\\")
 # The parts of a command. Compose uses mattn/go-shellwords, and Docker's client google/shlex.
 _QUOTED = r"""(?P<blank>[ \t\r\n]+) | '(?P<single>[^']*)' | "(?P<double>(?:\\.|[^"\\])*)" """
 _COMPOSE_PART = re.compile(
-    _QUOTED + r"""| (?P<end>[;&|<>]) | (?P<bare> \\. | `[^`]*` | \$\([^()]*\) | [^'"\\`()] )""",
+    _QUOTED
+    + r"""| (?P<end>[;&|<>]) | (?P<bare> \\. | `[^`]*` | \$\([^()]*\) | \w+ | [^'"\\`()] )""",
     re.VERBOSE | re.DOTALL,
 )
 _CLIENT_PART = re.compile(
-    _QUOTED + r"""| (?P<comment>(?<![^ \t\r\n])\#[^\n]*) | (?P<bare> \\. | [^'"\\] )""",
+    _QUOTED + r"""| (?P<comment>(?<![^ \t\r\n])\#[^\n]*) | (?P<bare> \\. | \w+ | [^'"\\] )""",
     re.VERBOSE | re.DOTALL,
 )
 

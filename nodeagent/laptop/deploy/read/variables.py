@@ -6,9 +6,11 @@ https://docs.docker.com/reference/compose-file/interpolation/
 from __future__ import annotations
 
 import re
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.file_limits import MAX_LEVELS, STACK_FILE
@@ -29,10 +31,11 @@ _UNNAMED = "has a $ before a word that is not a defined variable"
 _MAX_ENV_FILE_LENGTH = 4 * STACK_FILE.max_bytes
 _STATEMENT = re.compile(
     r"""[^\S\n]* (?:export[^\S\n]+)?
-    (?P<name> [\w.\[\]-]+ (?=[^\S\n]*:) | [^=\#\s]+ ) [^\S\n]*
+    (?P<name> [\w.\[\]-]+ (?=[^\S\n]*:(?![\w.:-]+=))  # `A: b`, but `A:B=c` sets A:B
+           | [^=\#\s]+ ) [^\S\n]*
     (?: (?P<equals>[=:]) [^\S\n]*
-        (?: '(?P<single> (?:\\.|[^'\\])* )'
-          | "(?P<double> (?:\\.|[^"\\])* )"
+        (?: (?: '(?P<single> (?:\\.|[^'\\])* )' | "(?P<double> (?:\\.|[^"\\])* )" )
+            (?= [^\S\n]* (?:[\w.\[\]-]+ [^\S\n]*)? [\#\n=] )  # not as in 'it's'
           | (?P<bare> (?!['"]|[^\S\n]) [^\n]* ) )
       | (?=[\#\n]) )""",
     re.VERBOSE | re.DOTALL,
@@ -78,6 +81,8 @@ def expand_or_explain(
 ) -> tuple[str, list[Reason]]:
     """Return a stack file's value after its expansion, or else all reasons why that fails."""
     reasons: list[Reason] = []
+    assumed: dict[str, str] = {}
+    given: Any = variables  # ChainMap writes only to its first mapping
     while len(reasons) < MAX_MISSING_VARIABLES:
         try:
             return expand(text, variables), reasons
@@ -86,7 +91,8 @@ def expand_or_explain(
                 reasons.append(_explain(error, text, env_file))
             if not error.name:
                 break
-            variables = {**variables, error.name: fallbacks.get(error.name) or "?"}
+            assumed[error.name] = fallbacks.get(error.name) or "?"
+            variables = ChainMap(assumed, given)
     return text, reasons
 
 

@@ -40,6 +40,9 @@ def test_a_text_that_cannot_be_expanded_is_refused(text):
         ("X='$OWN \\n'", "$OWN \\n"),
         ('X="$OWN\\n\\$OWN"', "shell\n$OWN"),
         ("Y=1\nOWN=file\nX=${Y}${OWN}", "1shell"),
+        ("X='a\\\\b'", "a\\\\b"),
+        ("X: a=b", "a=b"),
+        ("X=1\nX:Y=2", "1"),
     ],
 )
 def test_a_value_in_an_env_file(line, expected, tmp_path):
@@ -48,8 +51,10 @@ def test_a_value_in_an_env_file(line, expected, tmp_path):
 
 
 def test_a_faulty_line_is_named_without_its_value(tmp_path):
-    (tmp_path / ".env").write_text("A=1\n\nPW=hunter$two\nB='hunter\n")
+    (tmp_path / ".env").write_text("A=1\n\nPW=hunter$two\nB='hunter's'\nC='hunter\n")
     problems: list[Problem] = []
     read_env_file(tmp_path / ".env", {}, problems)
-    assert [each.line for each in problems] == [3, 4]
-    assert "hunter" not in str(problems)
+    assert [each.line for each in problems] == [3, 4, 5]
+    messages = str([each[2:] for each in problems])
+    assert "hunter" not in messages
+    assert "two" not in messages
