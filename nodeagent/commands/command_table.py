@@ -98,13 +98,15 @@ GROUPS = {
             takes_cluster=True,
             needs_node=True,
         ),
+        "ps": Command("ps", "list the services, or a stack's tasks and volumes"),
         "logs": Command(
             "logs",
-            "show the logs of the agent, Consul or the Docker Engine",
+            "show the logs of a stack, a service or the nodes",
             takes_cluster=True,
         ),
         "ssh": Command("ssh", "open a shell or run a command on a node"),
         "exec": Command("ssh", "open a shell or run a command in a service's container"),
+        "tunnel": Command("tunnel", "forward a port on your computer to a service's port"),
     },
     "on a node": {
         "apply": _local("apply", "apply this node's spec once, and show the progress"),

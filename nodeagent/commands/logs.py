@@ -1,4 +1,7 @@
-"""The command `logs`: show the journal of the agent, Consul or Docker, on one node or all."""
+"""The command `logs`: show the journal of the agent, Consul or Docker, on one node or all.
+
+With a name, it shows the logs of a stack or a service, which `laptop/applications/logs.py` reads.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ from nodeagent.commands.cluster_argument import (
     check_node_option,
     is_node,
     open_cluster,
+    refuse_options,
 )
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
@@ -80,15 +84,20 @@ class _Entry(NamedTuple):
 
 
 def add_to(commands: Any) -> None:
-    parser = add_command(commands, "logs", run, example="nodeagent logs demo --since 2h")
+    parser = add_command(commands, "logs", run, example="nodeagent logs demo shop --since 2h")
+    parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
+    about = "a stack, a service or a task; omit it for the logs of the nodes"
+    parser.add_argument("name", nargs="?", metavar="STACK|SERVICE", help=about)
     add_node_option(parser, "show only this node's log (default: all nodes, merged by time)")
-    parser.add_argument(
-        "--unit", choices=UNITS, default="agent", help="which log to show (default: agent)"
-    )
+    about = "which of the nodes' logs to show (default: agent)"
+    parser.add_argument("--unit", choices=UNITS, help=about)
     about = "show entries since a date or time in UTC, or in the last period, such as 2h or 3d"
     parser.add_argument("--since", type=parse_time, metavar="TIME", help=about)
-    about = f"show the last N entries of each node (default: {DEFAULT_LINES}, or all with --since)"
+    about = (
+        f"show the last N entries of each node or task (default: {DEFAULT_LINES}, or all with "
+        "--since)"
+    )
     parser.add_argument("--lines", type=_line_count, metavar="N", help=about)
     about = "keep printing new entries, until interrupted"
     parser.add_argument("-f", "--follow", action="store_true", help=about)
@@ -102,14 +111,67 @@ def _line_count(text: str) -> int:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0, or 6 if the log of some node could not be read; the others are still shown."""
+    check_node_option(arguments)
+    if arguments.lines is None:
+        arguments.lines = DEFAULT_LINES if arguments.since is None else MAX_LINES
+    if arguments.name is not None:
+        refuse_options({"--unit": arguments.unit}, "is for the logs of the nodes: omit the name")
+        return _show_application(arguments)
+    arguments.unit = arguments.unit or "agent"
+    return _show_journal(arguments)
+
+
+# -- The logs of a stack or a service
+
+
+def _show_application(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop.applications import logs
+    from nodeagent.machine.standard_streams import raise_if_output_is_closed
+
+    request = logs.LogRequest(
+        name=arguments.name,
+        node=arguments.node,
+        since=arguments.since or 0.0,
+        max_lines=arguments.lines,
+        follows=arguments.follow,
+    )
+    exit_code = Exit.OK
+    is_empty = True
+    is_terminal = sys.stdout.isatty()
+    for item in logs.read_logs(open_cluster(arguments.directory), request):
+        if isinstance(item, str):
+            is_empty = False
+            print(_break_line(item) if is_terminal else item, flush=arguments.follow)
+        elif item is None:
+            raise_if_output_is_closed()
+        else:
+            print(f"nodeagent: {item.text}", file=sys.stderr)
+            exit_code = Exit.WAITING
+    if is_empty and exit_code == Exit.OK:
+        print(f"the log of {arguments.name} has no such lines", file=sys.stderr)
+    return exit_code
+
+
+def _break_line(line: str) -> str:
+    """Wrap a line, even within a word, so that no text in a log can pose as another task's."""
+    import textwrap
+
+    from nodeagent.core.wrap_text import columns
+
+    width = max(columns(), 20)
+    return textwrap.fill(line, width, subsequent_indent="    ", break_on_hyphens=False)
+
+
+# -- The journal of the nodes
+
+
+def _show_journal(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.process.command_output import merge_lines
 
-    check_node_option(arguments)
-    default_lines = DEFAULT_LINES if arguments.since is None else MAX_LINES
     query = LogQuery(
         unit=UNITS[arguments.unit],
         since=arguments.since,
-        max_entries=default_lines if arguments.lines is None else arguments.lines,
+        max_entries=arguments.lines,
         follows=arguments.follow,
     )
     runners = _runners(arguments)

@@ -158,8 +158,6 @@ class Parser(argparse.ArgumentParser):
                 hint = did_you_mean(option, self._option_string_actions)
                 return f"there is no option {option}{hint}"
         message = f"too many arguments: {' '.join(words)}"
-        if self._command_name == "logs":
-            return f"{message} (for the log of a service, run: docker service logs {words[0]})"
         command = COMMANDS_FOR_A_CLUSTER.get(self._command_name)
         if command and self._command_name != "user-data":
             message += f" ({self._command_name} works only on this node; for a cluster: {command})"

@@ -27,6 +27,7 @@ SYNONYMS = {
     "nodes": ("status",),
     "doctor": ("diagnose",),
     "shell": ("ssh", "exec"),
+    "port-forward": ("tunnel",),
     "diff": ("push --plan",),
     "upgrade": ("push --upgrade",),
     "downgrade": ("push --program",),
@@ -59,7 +60,6 @@ COMMANDS_FOR_A_CLUSTER = {
 }
 #: Commands that people expect here, and the Docker command that does the job.
 DOCKER_COMMANDS = {
-    "nodeagent ps": "docker service ps SERVICE",
     "nodeagent scale": "docker service scale SERVICE=N",
     "nodeagent secrets set": "docker secret create NAME FILE",
 }

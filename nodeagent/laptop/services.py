@@ -33,17 +33,29 @@ class ServicesDown(RefusedError):
 
 
 def find_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing]:
-    """Return the first server whose Swarm has a quorum, and its listing; raises HostError."""
+    """Return the first server whose Swarm has a quorum, and its listing.
 
-    def ask(server: Target) -> SwarmListing:
+    Raises HostError if there is none, and RefusedError for a classic Swarm.
+    """
+    server, listing, _ = ask_manager(cluster)
+    return server, listing
+
+
+def ask_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing, float]:
+    """Like `find_manager`, and also return the time on that server."""
+
+    def ask(server: Target) -> tuple[SwarmListing, float]:
         report = node_state.read_swarm(cluster, server)
+        if report.is_classic:
+            raise RefusedError("this command needs services, which a classic Swarm does not have")
         if not report.nodes:
             raise RemoteCommandFailed(
                 server, "its Docker Engine is no manager of a Swarm that has a leader"
             )
-        return report.listing
+        return report.listing, report.now
 
-    return first_answer(ask, listed_servers(cluster))
+    server, (listing, now) = first_answer(ask, listed_servers(cluster))
+    return server, listing, now
 
 
 @frozen_dataclass

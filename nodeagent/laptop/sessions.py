@@ -119,6 +119,29 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     )
 
 
+def find_service(name: str, services: Sequence[SwarmService]) -> SwarmService | None:
+    """Return the service with this name, with or without the stack prefix.
+
+    Raises UsageError if several stacks have such a service.
+    """
+    matching = [each for each in services if each.name == name]
+    matching = matching or [each for each in services if each.name == f"{each.stack}_{name}"]
+    if len(matching) > 1:
+        names = join_first(sorted(each.name for each in matching), MAX_NAMES)
+        raise UsageError(one_line(f"several stacks have a service {name}: write one of {names}"))
+    return matching[0] if matching else None
+
+
+def is_id_of(word: str, task: SwarmTask) -> bool:
+    """`docker service ps` shows the first 12 characters of an id."""
+    return len(word) >= 12 and task.id.startswith(word)
+
+
+def task_name(service: SwarmService, task: SwarmTask) -> str:
+    """Return a task's name as `docker service ps` shows it."""
+    return f"{service.name}.{task.slot or task.node_id}"
+
+
 def _tasks(listing: SwarmListing) -> list[_Task]:
     by_id = {service.id: service for service in listing.services}
     tasks = []
@@ -127,8 +150,7 @@ def _tasks(listing: SwarmListing) -> list[_Task]:
     for task in sorted(wanted, key=lambda each: (each.slot, each.node_id)):
         if task.service_id in by_id and task.node_id in nodes:
             service = by_id[task.service_id]
-            name = f"{service.name}.{task.slot or task.node_id}"
-            tasks.append(_Task(name, service, task, nodes[task.node_id]))
+            tasks.append(_Task(task_name(service, task), service, task, nodes[task.node_id]))
     return tasks
 
 
@@ -137,17 +159,10 @@ def _named_tasks(
 ) -> tuple[SwarmService, list[_Task]]:
     """Return the service that `word` refers to, and its matching tasks."""
     name, _, slot = word.partition(".")
-    matching = [each for each in services if each.name == name]
-    matching = matching or [each for each in services if each.name == f"{each.stack}_{name}"]
-    if len(matching) > 1:
-        names = join_first(sorted(each.name for each in matching), MAX_NAMES)
-        raise UsageError(one_line(f"several stacks have a service {name}: write one of {names}"))
-    if matching:
-        [service] = matching
+    if service := find_service(name, services):
         own = [each for each in tasks if each.service.id == service.id]
         return service, [each for each in own if not slot or each.name == f"{service.name}.{slot}"]
-    # `docker service ps` shows the first 12 characters of an id.
-    by_id = [each for each in tasks if len(word) >= 12 and each.task.id.startswith(word)]
+    by_id = [each for each in tasks if is_id_of(word, each.task)]
     if by_id:
         return by_id[0].service, by_id
     names = join_first(sorted(each.name for each in services), MAX_NAMES) or "none"

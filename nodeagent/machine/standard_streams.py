@@ -134,6 +134,16 @@ def is_output_error(error: OSError) -> bool:
     return error.filename is None and error.errno in _WRITE_ERRORS
 
 
+def raise_if_output_is_closed() -> None:
+    """Raise BrokenPipeError as the next write would, for a command that has nothing to write."""
+    import select
+
+    closing = select.poll()
+    closing.register(sys.stdout.fileno(), 0)  # errors and hang-ups are always reported
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in closing.poll(0)):
+        raise BrokenPipeError
+
+
 def discard_output(stream: TextIO | None = None) -> None:
     """Send buffered output to /dev/null, so that Python does not fail to flush it at exit."""
     null = os.open(os.devnull, os.O_WRONLY)

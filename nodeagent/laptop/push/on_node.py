@@ -81,7 +81,7 @@ def swarm_listing() -> "dict[str, Any]":
     """On a manager, return the Swarm's objects, without the large parts that nobody reads."""
     nodes = ask_running_engine("/nodes")
     if nodes is None:
-        return {}
+        return {"is_classic": read_text(paths.SWARM_MODE).strip() == "classic"}
     services, tasks = ask_engine("/services"), ask_engine("/tasks")
     for task in tasks:
         task.pop("NetworksAttachments", None)

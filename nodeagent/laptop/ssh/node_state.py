@@ -113,6 +113,7 @@ class SwarmReport:
     services: tuple[JsonObject, ...] = ()
     tasks: tuple[JsonObject, ...] = ()
     now: float = 0.0  # by the server's clock
+    is_classic: bool = False
 
     @property
     def listing(self) -> SwarmListing:

@@ -121,6 +121,17 @@ def listening_ports() -> "list[int]":
     return sorted(ports)
 
 
+def connect_to_engine(timeout_s: "float | None" = _TIMEOUT_S) -> Any:
+    """Return an HTTPConnection, or raise OSError."""
+    import http.client
+
+    connection = http.client.HTTPConnection("docker")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(timeout_s)
+    connection.sock.connect(str(paths.ENGINE_SOCKET))
+    return connection
+
+
 def ask_engine(path: str, body: Any = None, registry_auth: str = "") -> Any:
     """Return the Engine's answer, or raise OSError. With a body, the request is a POST."""
     import http.client
@@ -128,11 +139,8 @@ def ask_engine(path: str, body: Any = None, registry_auth: str = "") -> Any:
     headers = {"Content-Type": "application/json"}
     if registry_auth:
         headers["X-Registry-Auth"] = registry_auth
-    connection = http.client.HTTPConnection("docker")
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(_TIMEOUT_S)
+    connection = connect_to_engine()
     try:
-        connection.sock.connect(str(paths.ENGINE_SOCKET))
         if body is None:
             connection.request("GET", path, headers=headers)
         else:
@@ -157,8 +165,11 @@ def ask_engine_or_none(path: str) -> Any:
 
 def ask_running_engine(path: str) -> Any:
     """Return None if the Engine is down: a request to its socket would start it."""
-    is_active = output_of("systemctl", "is-active", paths.ENGINE_UNIT).strip() == "active"
-    return ask_engine_or_none(path) if is_active else None
+    return ask_engine_or_none(path) if is_engine_running() else None
+
+
+def is_engine_running() -> bool:
+    return output_of("systemctl", "is-active", paths.ENGINE_UNIT).strip() == "active"
 
 
 def has_autolock(info: "dict[str, Any]") -> bool:

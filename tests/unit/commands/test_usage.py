@@ -332,15 +332,14 @@ def test_logs_follows_with_the_short_option() -> None:
     assert make_parser(["logs"]).parse_args(["logs", "demo", "-f"]).follow
 
 
-@pytest.mark.parametrize("words", ["logs demo web", "logs demo web -f"])
-def test_logs_of_a_service_points_to_docker(words: str, capsys: Out) -> None:
-    assert "docker service logs web)" in error_line(words, capsys)
+@pytest.mark.parametrize("words", ["logs demo web -f", "logs demo -f web", "logs -f demo web"])
+def test_logs_takes_a_name_before_or_after_its_options(words: str) -> None:
+    assert make_parser(["logs"]).parse_args(words.split()).name == "web"
 
 
 @pytest.mark.parametrize(
     ("words", "docker_command"),
     [
-        ("ps demo", "docker service ps SERVICE"),
         ("scale demo web=3", "docker service scale SERVICE=N"),
         ("secrets set password", "docker secret create NAME FILE"),
     ],

@@ -111,6 +111,8 @@ ARGUMENTS = {
     "remove": ["demo worker1"],
     "drain": ["demo worker1"],
     "exec": ["demo db"],
+    "logs": ["demo", "demo db"],
+    "tunnel": ["demo db 5432 --local 0"],
     "adopt": ["demo", "demo demo/machines.txt"],
     "user-data": ["demo", "--role worker demo"],
     "reset": ["demo", "--yes demo"],

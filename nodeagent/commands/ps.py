@@ -1,0 +1,137 @@
+"""The command `ps`: list the services. `laptop/applications/ps.py` collects the rows."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import textwrap
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import add_command
+from nodeagent.core.control_characters import one_line, one_line_each
+from nodeagent.core.errors import Exit
+from nodeagent.core.quantities import format_duration
+from nodeagent.core.wrap_text import columns, lay_out_table
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.applications.ps import Overview, PortRow, ServiceRow, TaskRow, VolumeRow
+
+SERVICE_TITLES = ("SERVICE", "STATE", "TASKS", "RESTARTS", "AGE", "NODES", "PORTS", "IMAGE")
+TASK_TITLES = ("TASK", "ID", "STATE", "SINCE", "NODE", "IMAGE")
+VOLUME_TITLES = ("VOLUME", "NODE", "LAST BACKUP")
+MAX_NODES = 2  # that are named in a row; more are counted
+#: The remark on a volume in each state that needs one.
+VOLUME_REMARKS = {
+    "restoring": "it is being moved or restored",
+    "lost": "its node was removed or replaced",
+    "deleted": "it was deleted while a service needed it",
+    "down": "its node is down",
+    "shared": "it is on shared storage, and is not backed up",
+    "disposable": "it is disposable, and is not backed up",
+}
+
+Row = tuple[Sequence[str], str]  # the cells, and a remark below them
+
+
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "ps", run, example="nodeagent ps demo shop")
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser)
+    about = "list only this stack or service, with its tasks and volumes"
+    parser.add_argument("name", nargs="?", metavar="STACK|SERVICE", help=about)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 whatever the services' states are, or 6 if the volumes' records are unreadable."""
+    from nodeagent.commands.messages import say, say_on_stderr
+    from nodeagent.core.json_records import to_json
+    from nodeagent.laptop.applications.ps import read_overview
+
+    cluster = open_cluster(arguments.directory)
+    command = cluster.directory.command
+    overview = read_overview(cluster, arguments.name)
+    if arguments.json:
+        print(json.dumps(one_line_each(to_json(overview)), indent=2))
+    elif not overview.services:
+        say(f"Nothing is deployed. To deploy a stack, run: {command('deploy', 'FILE')}")
+    else:
+        print("\n\n".join("\n".join(table) for table in _tables(overview)))
+        if failing := [each.name for each in overview.services if _needs_diagnosis(each)]:
+            say(f"\nTo see why, run: {command('diagnose', one_line(failing[0]))}")
+    if overview.volumes_error:
+        say_on_stderr(f"nodeagent: {overview.volumes_error}")
+        return Exit.WAITING
+    return Exit.OK
+
+
+def _needs_diagnosis(service: ServiceRow) -> bool:
+    is_restarting = service.state == "starting" and service.restarts > 0
+    return service.state in ("failing", "failed") or is_restarting
+
+
+def _tables(overview: Overview) -> Iterator[list[str]]:
+    yield _table(SERVICE_TITLES, [_service_row(each, overview.now) for each in overview.services])
+    if overview.tasks:
+        yield _table(TASK_TITLES, [_task_row(each, overview.now) for each in overview.tasks])
+    if overview.volumes:
+        yield _table(VOLUME_TITLES, [_volume_row(each, overview) for each in overview.volumes])
+
+
+def _table(titles: Sequence[str], rows: Sequence[Row]) -> list[str]:
+    width = max(columns(), 20)
+    cells = [[one_line(cell) or "-" for cell in row] for row, _ in rows]
+    lines, *laid_out = lay_out_table([titles, *cells], width)
+    for row_lines, (_, remark) in zip(laid_out, rows, strict=True):
+        lines += row_lines
+        lines += textwrap.wrap(
+            remark, width, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False
+        )
+    return lines
+
+
+def _service_row(service: ServiceRow, now: float) -> Row:
+    nodes = service.nodes
+    cells = (
+        service.name,
+        service.state,
+        f"{service.completed if service.is_job else service.running}/{service.wanted}",
+        str(service.restarts),
+        _age(service.created_at, now),
+        ",".join(nodes) if len(nodes) <= MAX_NODES else f"{len(nodes)} nodes",
+        " ".join(map(_port, service.ports)),
+        _short_image(service.image),
+    )
+    return cells, service.reason
+
+
+def _task_row(task: TaskRow, now: float) -> Row:
+    since = _age(task.updated_at, now)
+    cells = (task.name, task.id[:12], task.state, since, task.node, _short_image(task.image))
+    return cells, task.error
+
+
+def _volume_row(volume: VolumeRow, overview: Overview) -> Row:
+    backup = "unknown" if overview.volumes_error else "none"
+    if volume.last_backup_at is not None:
+        backup = f"{_age(volume.last_backup_at, overview.now)} ago"
+    return (volume.name, volume.node, backup), VOLUME_REMARKS.get(volume.state, "")
+
+
+def _age(at: float, now: float) -> str:
+    return format_duration(max(now - at, 0.0))
+
+
+def _port(port: PortRow) -> str:
+    """Return a port as a Compose file has it."""
+    numbers = f"{port.published or '*'}:{port.target}"
+    return numbers if port.protocol == "tcp" else f"{numbers}/{port.protocol}"
+
+
+def _short_image(image: str) -> str:
+    """Return `shop:1.1` for `example.com/team/shop:1.1@sha256:…`; without a tag, `shop@9f86…`."""
+    reference, _, digest = image.partition("@")
+    name = reference.rpartition("/")[2]
+    return name if ":" in name or not digest else f"{name}@{digest.partition(':')[2][:12]}"

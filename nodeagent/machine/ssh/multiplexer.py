@@ -1,0 +1,261 @@
+"""Carries TCP connections over one SSH session, to a port inside a container's network namespace.
+
+OpenSSH's own forwarding cannot enter a namespace, and may be turned off. A session for each
+connection would soon exceed sshd's MaxSessions, which is 10.
+
+Both ends use `Multiplexer`. On the node, `serve_container` runs as a standalone script:
+remote_programs.py describes what it may use.
+"""
+
+import contextlib
+import json
+import os
+import queue
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Callable
+from typing import IO, Any
+
+from nodeagent.machine.ssh.remote_programs import ask_running_engine, read_text
+
+# The kinds of frames.
+HELLO = 0  # the node's first frame: {"ports": […]} with the TCP ports that listen, or {"error": …}
+OPEN = 1  # asks for a connection; the answer is one of the next three
+OPENED = 2
+REFUSED = 3  # with the reason
+GONE = 4  # the container has stopped, or the session has ended
+DATA = 5
+ACK = 6  # one DATA has been delivered
+END = 7  # no more DATA follows in this direction
+RESET = 8
+HEARTBEAT = 9  # fails once the other end is gone
+_SENT = 10  # not a frame: this end has sent its END
+
+CHUNK_BYTES = 2**16
+WINDOW = 32  # DATA frames without an ACK, so that a slow reader holds up only its own connection
+CONNECT_TIMEOUT_S = 10.0
+HEARTBEAT_S = 1.0
+_HEADER = struct.Struct("!BII")  # the kind, the connection's number, the length of the data
+_NO_LINGER = struct.pack("ii", 1, 0)  # makes `close` reset the connection
+_LISTEN = "0A"  # a socket's state in /proc/net/tcp
+_DOCKER_DNS = "0B00007F"  # 127.0.0.11, where the Engine listens in each container
+
+
+class Channel:
+    """One connection's received frames, and its permits to send."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.inbox: queue.Queue[tuple[int, bytes]] = queue.Queue()
+        self.window = threading.Semaphore(WINDOW)
+
+
+class Multiplexer:
+    """One end of a session."""
+
+    def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
+        self._reader, self._writer = reader, writer
+        self._writing = threading.Lock()
+        self._opening = threading.Lock()
+        self._last_number = 0
+        self.channels: dict[int, Channel] = {}
+        self.has_ended = False
+
+    def send(self, kind: int, number: int = 0, data: bytes = b"") -> None:
+        """Send a frame. If the session has ended, `dispatch` notices that."""
+        with self._writing, contextlib.suppress(OSError, ValueError):
+            self._writer.write(_HEADER.pack(kind, number, len(data)) + data)
+            self._writer.flush()
+
+    def receive(self) -> "tuple[int, int, bytes] | None":
+        """Return the next frame; None at the end of the session, or if it is invalid."""
+        header = self._reader.read(_HEADER.size)
+        if len(header) < _HEADER.size:
+            return None
+        kind, number, length = _HEADER.unpack(header)
+        data = self._reader.read(min(length, CHUNK_BYTES))
+        return (kind, number, data) if len(data) == length else None
+
+    def dispatch(self, on_open: "Callable[[Channel], None] | None" = None) -> None:
+        """Pass frames to their channels until the session ends. It never waits for a connection."""
+        while frame := self.receive():
+            kind, number, data = frame
+            channel = self.channels.get(number)
+            if kind == OPEN and on_open:
+                channel = self.channels[number] = Channel(number)
+                threading.Thread(target=on_open, args=(channel,), daemon=True).start()
+            elif channel and kind == ACK:
+                channel.window.release()
+            elif channel and channel.inbox.qsize() > 2 * WINDOW:  # the other end ignores the window
+                break
+            elif channel:
+                channel.inbox.put((kind, data))
+        with self._opening:
+            self.has_ended = True
+        for channel in list(self.channels.values()):
+            channel.inbox.put((GONE, b""))
+
+    def forward(self, connection: socket.socket) -> "tuple[int, str]":
+        """Ask for a connection, and relay this one to it; return the answer with its reason.
+
+        Unless the answer is OPENED, the connection is still open, and nothing was read from it.
+        """
+        with self._opening:
+            if self.has_ended:
+                return GONE, ""
+            self._last_number += 1
+            channel = self.channels[self._last_number] = Channel(self._last_number)
+        self.send(OPEN, channel.number)
+        answer, reason = channel.inbox.get()
+        if answer == OPENED:
+            self.relay(channel, connection)
+        del self.channels[channel.number]
+        return answer, reason.decode("utf-8", "replace")
+
+    def relay(self, channel: Channel, connection: socket.socket) -> None:
+        """Copy both directions until both have ended, and close the connection.
+
+        If it ends in any other way, it is reset, so that a truncated transfer does not look whole.
+        """
+        is_aborted = threading.Event()
+        arguments = (channel, connection, is_aborted)
+        sender = threading.Thread(target=self._send_data, args=arguments, daemon=True)
+        with connection:
+            with contextlib.suppress(OSError):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sender.start()
+            if not self._deliver_data(channel, connection):
+                is_aborted.set()
+                channel.window.release()
+                with contextlib.suppress(OSError):
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                    connection.shutdown(socket.SHUT_RD)  # wakes the sender
+                self.send(RESET, channel.number)
+            sender.join()
+
+    def _send_data(
+        self, channel: Channel, connection: socket.socket, is_aborted: threading.Event
+    ) -> None:
+        try:
+            while channel.window.acquire() and (data := connection.recv(CHUNK_BYTES)):
+                if is_aborted.is_set():
+                    return
+                self.send(DATA, channel.number, data)
+        except OSError:
+            channel.inbox.put((RESET, b""))
+            return
+        if not is_aborted.is_set():
+            self.send(END, channel.number)
+            channel.inbox.put((_SENT, b""))
+
+    def _deliver_data(self, channel: Channel, connection: socket.socket) -> bool:
+        """Return whether both directions have ended properly.
+
+        After a failed write, what the connection has already received is still passed on.
+        """
+        open_directions, has_failed = {END, _SENT}, False
+        while open_directions:
+            kind, data = channel.inbox.get()
+            if kind not in (DATA, END, _SENT):
+                return False
+            open_directions.discard(kind)
+            try:
+                if kind == DATA:
+                    connection.sendall(data)
+                elif kind == END:
+                    connection.shutdown(socket.SHUT_WR)
+            except OSError:
+                has_failed = has_failed or kind == DATA
+            if kind == DATA:
+                self.send(ACK, channel.number)
+            if has_failed and _SENT not in open_directions:
+                return False
+        return True
+
+
+# -- The node's end
+
+
+def serve_container(container_id: str, port: int) -> None:
+    """Open connections to a container's port, until the session ends or the container has."""
+    session = Multiplexer(sys.stdin.buffer, sys.stdout.buffer)
+    try:
+        container = _Container(container_id)
+    except OSError as error:
+        session.send(HELLO, data=json.dumps({"error": str(error)}).encode())
+        os._exit(0)
+    session.send(HELLO, data=json.dumps({"ports": container.listening_ports()[:1000]}).encode())
+
+    def serve(channel: Channel) -> None:
+        try:
+            connection = container.connect(port)
+        except OSError as error:
+            answer = REFUSED if container.is_running() else GONE
+            is_closed = isinstance(error, ConnectionRefusedError)
+            session.send(answer, channel.number, b"" if is_closed else str(error).encode())
+        else:
+            session.send(OPENED, channel.number)
+            session.relay(channel, connection)
+        del session.channels[channel.number]
+
+    def watch() -> None:
+        while container.is_running() or session.channels:
+            session.send(HEARTBEAT)
+            threading.Event().wait(HEARTBEAT_S)
+        os._exit(0)
+
+    threading.Thread(target=watch, daemon=True).start()
+    session.dispatch(serve)
+    os._exit(0)
+
+
+class _Container:
+    """Creating it moves this thread, and those that it starts, into the container's network."""
+
+    def __init__(self, container_id: str) -> None:
+        """Raises OSError if the container is not running."""
+        details: Any = ask_running_engine(f"/containers/{container_id}/json")
+        if not details or not details["State"]["Running"]:
+            raise OSError("its container is not running")
+        self._process = f"/proc/{details['State']['Pid']}"
+        networks = (details["NetworkSettings"].get("Networks") or {}).values()
+        own_addresses = [each["IPAddress"] for each in networks if each.get("IPAddress")]
+        self._addresses = ["127.0.0.1", "::1", *own_addresses]
+        with open(f"{self._process}/ns/net", "rb") as namespace:
+            self._namespace = os.fstat(namespace.fileno()).st_ino
+            if self._namespace != os.stat("/proc/self/ns/net").st_ino:
+                import ctypes  # os.setns needs Python 3.12
+
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+                    raise OSError(f"cannot enter its network: {os.strerror(ctypes.get_errno())}")
+
+    def is_running(self) -> bool:
+        try:
+            return os.stat(f"{self._process}/ns/net").st_ino == self._namespace
+        except OSError:
+            return False
+
+    def listening_ports(self) -> "list[int]":
+        ports = set()
+        for table in ("tcp", "tcp6"):
+            for line in read_text(f"/proc/self/net/{table}").splitlines()[1:]:
+                _, local, _, state = line.split()[:4]
+                address, _, port = local.partition(":")
+                if state == _LISTEN and address != _DOCKER_DNS:
+                    ports.add(int(port, 16))
+        return sorted(ports)
+
+    def connect(self, port: int) -> socket.socket:
+        """Try the loopback addresses, and then the container's own; raises the first error."""
+        errors = []
+        for address in self._addresses:
+            try:
+                connection = socket.create_connection((address, port), CONNECT_TIMEOUT_S)
+            except OSError as error:
+                errors.append(error)
+            else:
+                connection.settimeout(None)
+                return connection
+        raise errors[0]

@@ -1,0 +1,1 @@
+"""The commands of an ordinary week, on one small cluster."""

@@ -1,0 +1,1 @@
+"""Tests of nodeagent/laptop/applications/, through the commands `ps`, `logs` and `tunnel`."""

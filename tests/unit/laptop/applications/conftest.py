@@ -1,0 +1,133 @@
+"""Machines that run the scripts of `logs` and `tunnel` as local processes, on small Engines."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socketserver
+import subprocess
+import sys
+import threading
+from datetime import datetime, timezone
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from nodeagent.machine.swarm.services import STACK_LABEL
+from tests.unit.laptop.answering_machines import ADDRESSES, NAMES_BY_LOGIN, machines
+from tests.unit.laptop.applications.swarm import Swarm
+
+__all__ = ["machines"]
+
+
+class Engine(socketserver.ThreadingUnixStreamServer):
+    """Its stream of events has the containers in `starting`, and then ends."""
+
+    daemon_threads = True
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path, _Handler)
+        self.containers: dict[str, Any] = {}
+        self.starting: list[Any] = []
+
+    def add(self, task: Any, *log: tuple[float, int, bytes], **details: Any) -> Any:
+        """Add a task's container. Each message of its log has a time, a stream and a text."""
+        labels = {
+            "com.docker.swarm.task.name": f"{task['ServiceID']}.{task['Slot']}.{task['ID']}",
+            STACK_LABEL: task["ServiceID"].partition("_")[0],
+        }
+        id_ = task["Status"]["ContainerStatus"]["ContainerID"]
+        container = {"Id": id_, "Labels": labels, "log": list(log), "NetworkSettings": {}}
+        defaults = {"State": {"Running": False}, "Config": {"Tty": False}}
+        self.containers[id_] = container | defaults | details
+        return self.containers[id_]
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Engine
+
+    def do_GET(self) -> None:
+        url, engine = urlsplit(self.path), self.server
+        container = engine.containers.get([*url.path.split("/"), ""][2], {})
+        status, answer = 200, b""
+        if url.path == "/events":
+            for each in engine.starting:
+                actor = {"ID": each["Id"], "Attributes": each["Labels"]}
+                answer += json.dumps({"Actor": actor}).encode() + b"\n"
+        elif url.path == "/containers/json":
+            listed = [each for each in engine.containers.values() if each not in engine.starting]
+            rows = [{"Id": each["Id"], "Labels": each["Labels"], "State": ""} for each in listed]
+            answer = json.dumps(rows).encode()
+        elif url.path.endswith("/json"):
+            answer = json.dumps(container | {"log": None}).encode()
+        elif container["log"] is None:
+            status, answer = 501, b'{"message": "the driver does not support reading"}'
+        else:
+            answer = _log(container, dict(parse_qsl(url.query)))
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(answer)
+        if url.path == "/events" and engine.starting:
+            self.rfile.read(1)  # until the script ends
+
+    def log_message(self, *_arguments: Any) -> None:
+        pass
+
+
+def _log(container: Any, query: dict[str, str]) -> bytes:
+    messages = container["log"][0 if query["tail"] == "all" else -int(query["tail"]) :]
+    answer = b""
+    for at, stream, text in messages:
+        if at >= float(query["since"]):
+            moment = datetime.fromtimestamp(at, timezone.utc)
+            message = f"{moment:%Y-%m-%dT%H:%M:%S.%f}000Z ".encode() + text
+            header = bytes([stream, 0, 0, 0]) + len(message).to_bytes(4, "big")
+            answer += message if container["Config"]["Tty"] else header + message
+    return answer
+
+
+@pytest.fixture
+def swarm(machines) -> Swarm:
+    return Swarm(machines)
+
+
+@pytest.fixture
+def processes():
+    """The scripts that were started."""
+    started: list[subprocess.Popen[bytes]] = []
+    yield started
+    for process in started:
+        process.kill()
+
+
+@pytest.fixture
+def engines(machines, processes, monkeypatch):
+    """Each machine's Engine, by its name."""
+    monkeypatch.setattr("nodeagent.core.paths.ENGINE_SOCKET", Path("engine.sock"))
+    programs = Path("bin").absolute()
+    programs.mkdir()
+    (programs / "python3").symlink_to(sys.executable)
+    (programs / "systemctl").write_text("#!/bin/sh\ntest -S engine.sock && echo active\n")
+    (programs / "systemctl").chmod(0o755)
+    environment = {"PATH": f"{programs}:{os.defpath}"}
+
+    def attach(machine, script, *arguments, output, stdin):
+        command = ["sh", "-c", script, "sh", *arguments]
+        place = programs.parent / NAMES_BY_LOGIN[machine]
+        process = subprocess.Popen(command, stdin=stdin, stdout=output, cwd=place, env=environment)
+        processes.append(process)
+        return process.wait()
+
+    monkeypatch.setattr(machines, "attach", attach)
+    with contextlib.ExitStack() as stack:
+        made = {}
+        for name in ADDRESSES:
+            Path(name).mkdir()
+            made[name] = stack.enter_context(Engine(f"{name}/engine.sock"))
+            threading.Thread(target=made[name].serve_forever, args=(0.01,), daemon=True).start()
+            stack.callback(made[name].shutdown)
+        yield made
