@@ -30,6 +30,8 @@ from tests.lab.standins import docker_client
 from tests.lab.standins.recording_engine import ClientRefuses, created_by
 
 STACK = "app"
+#: The client keeps the quotes and comments of an env file, and does not expand nested variables.
+_MISREAD_VARIABLES = re.compile(r"env_file|\$\{[^}]*\$\{")
 _MISSING_FILE = re.compile(r"(\S+?):? (?:does not exist|cannot be read: No such)")
 #: Writes what 0.5.0 passes to Docker's client for each file that it accepts.
 COPIES_OF_0_5_0 = """
@@ -140,7 +142,7 @@ def test_the_specs_are_those_that_dockers_client_sends(checkout, monkeypatch):
             continue
         if not project.problems:
             found = stack_specs.differences(project, sent)
-            if "env_file" in file.read_text():  # the client keeps its quotes and comments
+            if _MISREAD_VARIABLES.search(file.read_text()):
                 found = [line for line in found if ".ContainerSpec.Env" not in line]
             assert found == [], file
             compared += 1
