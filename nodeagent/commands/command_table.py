@@ -40,7 +40,7 @@ GROUPS = {
         ),
     },
     "change a cluster": {
-        "deploy": Command("deploy", "deploy a stack file, and wait until its services are up"),
+        "deploy": Command("deploy", "deploy a Compose file, and wait until its services are up"),
         "rollback": Command("rollback", "return a stack to its previous release"),
         "undeploy": Command("undeploy", "remove a stack, and on request its volumes"),
         "push": Command("push", "apply the settings in the cluster directory to all nodes"),
@@ -158,11 +158,17 @@ GROUPS = {
     },
 }
 
-#: What `nodeagent --help` lists, on one screen: the commands for managing a cluster remotely.
-EVERYDAY_COMMANDS = (
-    *("bootstrap", "adopt", "deploy", "status", "diagnose", "logs", "ssh", "exec", "push", "add"),
-    *("remove", "move", "reboot", "update", "backup", "restore", "recover", "uninstall"),
-)
+#: What `nodeagent --help` lists, by task: the commands for managing a cluster remotely.
+EVERYDAY_COMMANDS = {
+    "create a cluster": ("bootstrap", "adopt"),
+    "run applications": ("deploy", "ps", "logs", "exec", "tunnel", "rollback", "undeploy"),
+    "find a fault": ("status", "diagnose"),
+}
+#: It lists these without their summaries, to fit on one screen.
+OCCASIONAL_COMMANDS = {
+    "protect data": ("backup", "restore", "move", "recover"),
+    "manage nodes": ("ssh", "push", "add", "remove", "update", "reboot", "uninstall"),
+}
 
 #: The commands that only the agent and systemd run. No help lists them, and none is ever suggested.
 INTERNAL_COMMANDS = {

@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
         env_files=arguments.env_file,
     )
     if arguments.print_fixes:
-        print(override_file(project), end="")
+        print(override_file(project, str(arguments.directory)), end="")
     else:
         cluster = open_cluster(arguments.directory)
         _deploy(cluster, translate(project), project.former_name or "", arguments)

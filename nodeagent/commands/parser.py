@@ -14,6 +14,7 @@ from nodeagent.commands.command_table import (
     FORMER_NAMES,
     GROUPS,
     INTERNAL_COMMANDS,
+    OCCASIONAL_COMMANDS,
     PUBLIC_COMMANDS,
 )
 
@@ -180,8 +181,11 @@ class _MainParser(Parser):
     """Lists the commands from the command table, since argparse cannot group or filter them."""
 
     def format_help(self) -> str:
-        commands = "\n".join(f"  {name:<10} {COMMANDS[name].about}" for name in EVERYDAY_COMMANDS)
-        return f"usage: {USAGE}\n{commands}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
+        lines = [f"usage: {USAGE}", ""]
+        for task, names in EVERYDAY_COMMANDS.items():
+            lines += [f"{task}:", *(f"  {name:<10} {COMMANDS[name].about}" for name in names)]
+        lines += [f"{task}: {', '.join(names)}" for task, names in OCCASIONAL_COMMANDS.items()]
+        return "\n".join([*lines, "", INTRODUCTION, MORE_HELP, ""])
 
     def command_names(self) -> Sequence[str]:
         return list(PUBLIC_COMMANDS)

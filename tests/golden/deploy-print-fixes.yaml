@@ -1,7 +1,7 @@
 # Changes that a Swarm needs. Read them, save them as swarm.yaml, and pass
 # that file last. Do not name it compose.override.yaml, which Compose
 # would load too.
-#   nodeagent deploy DIR compose.yaml swarm.yaml
+#   nodeagent deploy CLUSTER compose.yaml swarm.yaml
 
 services:
   web:
@@ -16,7 +16,7 @@ services:
       # Otherwise copy them after you have deployed, unless they belong to a
       # database:
       #   tar -C uploads -cf - . |
-      #     nodeagent exec DIR shop_web -- tar -C /data -xf -
+      #     nodeagent exec CLUSTER shop_web -- tar -C /data -xf -
       - "uploads-1e7611:/data"
       # ./site.conf is now read-only, so that it is deployed as a config. The
       # service cannot change it.
@@ -30,7 +30,9 @@ services:
       - "./conf.d/a:/etc/conf.d/a:ro"
       - "./conf.d/b/c:/etc/conf.d/b/c:ro"
     # 127.0.0.1:9000:9000 is removed, because a Swarm would publish it on all
-    # addresses. Other services still reach the port.
+    # addresses. Other services still reach the port. To reach it from your
+    # computer:
+    #   nodeagent tunnel CLUSTER shop_web 9000 --local 9000
     # This list replaces the service's ports, so edit them here from now on.
     ports: !override
       - "443:443/udp"
@@ -50,7 +52,9 @@ services:
       # empty.
       - "uploads-empty-7dafa0:/empty:ro"
     # 127.0.0.1:5432:5432 is removed, because a Swarm would publish it on all
-    # addresses. Other services still reach the port.
+    # addresses. Other services still reach the port. To reach it from your
+    # computer:
+    #   nodeagent tunnel CLUSTER shop_db 5432 --local 5432
     ports: !reset []
 
 volumes:

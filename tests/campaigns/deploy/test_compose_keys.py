@@ -77,7 +77,7 @@ def test_a_key_has_its_effect(laptop, service, command, expected):
 def test_the_printed_command_copies_a_directory(laptop):
     override = (laptop.home / "swarm.yaml").read_text()
     command = " ".join(re.findall(r"# {3,}(tar .*|nodeagent exec .*)", override))
-    laptop.must(command.replace("DIR", "demo"))
+    laptop.must(command)
     assert "upload" in laptop.must("nodeagent exec demo keys_web -- cat /uploads/a.txt")
 
 

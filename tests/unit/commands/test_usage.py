@@ -13,7 +13,12 @@ import pytest
 
 from nodeagent.cli import main, make_parser
 from nodeagent.commands import completion, suggestions
-from nodeagent.commands.command_table import EVERYDAY_COMMANDS, INTERNAL_COMMANDS, PUBLIC_COMMANDS
+from nodeagent.commands.command_table import (
+    EVERYDAY_COMMANDS,
+    INTERNAL_COMMANDS,
+    OCCASIONAL_COMMANDS,
+    PUBLIC_COMMANDS,
+)
 from nodeagent.commands.parser import Parser
 from nodeagent.core.errors import Exit
 from tools import reference, shell_files
@@ -38,7 +43,8 @@ def test_without_a_command_the_everyday_commands_are_listed(capfd: Out) -> None:
     printed = capfd.readouterr()
     assert printed.out == ""
     listed = re.findall(r"^  ([a-z][\w-]*) ", printed.err, re.MULTILINE)
-    assert listed == list(EVERYDAY_COMMANDS)
+    assert listed == [name for names in EVERYDAY_COMMANDS.values() for name in names]
+    assert {name for names in OCCASIONAL_COMMANDS.values() for name in names} < {*PUBLIC_COMMANDS}
     assert main(["help", "--all"]) == Exit.OK
     assert re.findall(r"^  ([a-z][\w-]*) ", capfd.readouterr().out, re.MULTILINE) == [
         *PUBLIC_COMMANDS

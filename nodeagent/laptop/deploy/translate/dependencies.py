@@ -40,7 +40,12 @@ def _defined(depends_on: Entry, services: Entry) -> dict[str, Condition]:
         if entry.key in services:
             condition = entry["condition"].choice(get_args(Condition)) or "service_started"
             awaited[entry.key] = cast("Condition", condition)
-        elif entry["required"].value is not False and not is_inactive:
+        elif entry["required"].value is False:
+            continue
+        elif is_inactive:
+            message = f"depends_on {entry.key} has no effect, because its profile is not selected"
+            entry.warn(message, "add --profile, or write `required: false`")
+        else:
             message = f"depends_on {entry.key} has no effect, because there is no such service"
             entry.warn(message, did_you_mean(entry.key, services.value))
     return awaited

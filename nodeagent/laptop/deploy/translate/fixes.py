@@ -22,6 +22,7 @@ from nodeagent.laptop.deploy.translate.stack import examine
 
 FILE_NAME = "swarm.yaml"  # only a suggestion
 WIDTH = 80
+_CLUSTER = "{cluster directory}"  # is replaced in the finished text
 MAX_FILES = 10  # of a read-only directory whose files become configs
 _MAX_LISTED = 1000  # entries of a directory that are examined
 _DATABASE_FILE = re.compile(
@@ -33,8 +34,8 @@ LocalMounts = Sequence[tuple[Entry, LocalPath]]  # of all services
 Tree = dict[str, Any]  # keys of the file; a leaf is a list of lines, with the key's own line
 
 
-def override_file(project: Project) -> str:
-    """Return the file. Of the project's values it contains only paths and ports."""
+def override_file(project: Project, directory: str = "CLUSTER") -> str:
+    """Return the file for a cluster directory. Of the project, it has only paths and ports."""
     _, findings = examine(project)
     every = list(_local_mounts(Entry(project, findings, (), project.model)))
     tree: Tree = {}
@@ -46,7 +47,7 @@ def override_file(project: Project) -> str:
             f"Changes that a Swarm needs. Read them, save them as {FILE_NAME}, and pass that file "
             "last. Do not name it compose.override.yaml, which Compose would load too."
         ),
-        one_line(f"#   nodeagent deploy DIR {paths} {FILE_NAME}"),
+        one_line(f"#   nodeagent deploy {_CLUSTER} {paths} {FILE_NAME}"),
         *(_render(tree) if tree else ["", "# No changes.", "services: {}"]),
     ]
     fixed = set(findings.fixable.values())
@@ -55,7 +56,8 @@ def override_file(project: Project) -> str:
         lines += ["", "# An override file cannot fix these problems:"]
     for problem in remaining:
         lines += _comment(f"- {problem}", indent="  ")
-    return "\n".join(lines) + "\n"
+    text = "\n".join(lines) + "\n"
+    return text.replace(_CLUSTER, one_line(shlex.quote(directory)))
 
 
 def _add_fix(tree: Tree, entry: Entry, problem: Problem, every: LocalMounts) -> None:
@@ -87,8 +89,12 @@ def _ports(ports: Entry) -> Iterator[str]:
     for port in filter(networks.is_bound, ports):
         yield from _comment(
             f"{port['host_ip'].value}:{networks.short_port(port)} is removed, because a Swarm "
-            "would publish it on all addresses. Other services still reach the port."
+            "would publish it on all addresses. Other services still reach the port. To reach it "
+            "from your computer:"
         )
+        service = f"{port.project.name}_{port.keys[1]}"
+        local = f" --local {port['published'].value}" * bool(port["published"])
+        yield one_line(f"#   nodeagent tunnel {_CLUSTER} {service} {port['target'].value}{local}")
     kept = [port for port in ports if not networks.is_bound(port)]
     if not kept:
         yield "ports: !reset []"
@@ -183,7 +189,7 @@ def _how_to_copy(mount: Entry, local: LocalPath, found: Sequence[Path] | None) -
         )
     service, target = f"{mount.project.name}_{mount.keys[1]}", mount["target"].value
     source = shlex.quote(os.path.relpath(local.path))
-    command = f"nodeagent exec DIR {service} -- tar -C {shlex.quote(target)} -xf -"
+    command = f"nodeagent exec {_CLUSTER} {service} -- tar -C {shlex.quote(target)} -xf -"
     return [
         *lines,
         *_comment(

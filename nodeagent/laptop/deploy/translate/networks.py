@@ -173,7 +173,10 @@ def _refuse_address(port: Entry) -> None:
     public = f'write `- "{short_port(port)}"`'
     if port["mode"].value == "host":
         public = "remove host_ip"
-    hint = f"remove the port: other services reach {service} without it; or {public}"
+    hint = (
+        f"remove the port: other services reach {service} without it, and you do with "
+        f"nodeagent tunnel; or, to publish it, {public}"
+    )
     port.refuse(message, hint, is_fixable=True)
 
 

@@ -188,7 +188,7 @@ def test_only_the_dependencies_that_can_be_awaited_remain():
         "b": [],
         "db": [],
     }
-    assert [each.line for each in stack.warnings] == [5, 6, 6]
+    assert [each.line for each in stack.warnings] == [4, 5, 6, 6]
 
 
 # -- Refusals
