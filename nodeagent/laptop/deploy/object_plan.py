@@ -66,7 +66,7 @@ def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirecto
         labels = nested_object(entry, "Spec", "Labels")
         if labels.get(STACK_LABEL) == stack.name and VERSION_LABEL in labels:
             plan.other_versions += [file_id] if file_id not in wanted else []
-    plan.refusals += _refuse_volume_options(stack, seen)
+    plan.refusals += [*_refuse_volume_options(stack, seen), *_refuse_other_volumes(stack, seen)]
     return plan
 
 
@@ -210,6 +210,15 @@ def _differs(present: JsonObject, spec: JsonObject, digest: str) -> bool:
 
 
 # -- Volumes
+
+
+def _refuse_other_volumes(stack: StackSpecs, seen: Observation) -> Iterator[Refusal]:
+    """The same files must not give a running service another volume than they did in 0.5.0."""
+    present = [each for each in seen.swarm.services if each.stack == stack.name]
+    now = {mount.source for each in present for mount in each.template.mounts}
+    wanted = {mount.source for each in stack.services for mount in each.service.template.mounts}
+    for name in sorted(stack.former_volumes.keys() & (now - wanted)):
+        yield Refusal(stack.former_volumes[name], [f"The running stack has its data in {name}."])
 
 
 def _refuse_volume_options(stack: StackSpecs, seen: Observation) -> Iterator[Refusal]:

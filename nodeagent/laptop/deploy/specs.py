@@ -90,6 +90,8 @@ class StackSpecs:
     inactive_services: Collection[str] = ()  # full names; not deployed, and not pruned either
     notes: Sequence[str] = ()  # whole sentences, about keys that cannot matter or were translated
     warnings: Sequence[Problem] = ()  # about keys that would matter, but have no effect
+    #: The volumes that 0.5.0 may have mounted for these files, with the warning that says why.
+    former_volumes: Mapping[str, Problem] = field(default_factory=dict)
 
     @cached_property
     def by_name(self) -> dict[str, ServiceSpec]:

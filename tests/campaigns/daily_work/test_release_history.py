@@ -50,7 +50,9 @@ def database_node(owner):
 
 
 def through_tunnel(owner, sql):
-    tunnel = Background.start(owner.laptop, "week", "nodeagent tunnel demo shop_db 5432 --local 15433")
+    tunnel = Background.start(
+        owner.laptop, "week", "nodeagent tunnel demo shop_db 5432 --local 15433"
+    )
     try:
         tunnel.wait_for("Forwarding")
         return owner.laptop.must(f'PGPASSWORD=hush {PSQL} "{sql}"').removesuffix("exit 0").split()
@@ -102,7 +104,9 @@ def test_a_worker_cannot_read_the_releases(owner):
     owner.laptop.must("nodeagent add demo worker1 192.0.2.21 10.10.0.21")
     assert "not a swarm manager" in worker.sh("docker config ls 2>&1", check=False)
     assert worker.sh("grep -rla shop.release /var/lib/docker/swarm /var/lib/nodeagent || :") == ""
-    assert "release" not in worker.sh("nodeagent consul kv get -recurse -keys nodeagent/demo/nodes/")
+    assert "release" not in worker.sh(
+        "nodeagent consul kv get -recurse -keys nodeagent/demo/nodes/"
+    )
 
 
 def test_the_stack_is_removed_with_its_volume_and_restored_with_all_rows(owner):
@@ -132,4 +136,7 @@ def test_without_the_first_server_the_stack_is_released_rolled_back_and_removed(
     owner["server1"].kill()
     owner.laptop.must(f"RELEASE=3 {DEPLOY} && nodeagent rollback demo shop")
     assert f"shop_database on {node.name}" in owner.laptop.must(on_page("undeploy demo shop\n"))
-    assert node.sh("docker volume ls -qf name=shop_database; docker ps -qf name=shop_") == "shop_database"
+    assert (
+        node.sh("docker volume ls -qf name=shop_database; docker ps -qf name=shop_")
+        == "shop_database"
+    )

@@ -54,6 +54,11 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
         inactive_services=[f"{project.name}_{key}" for key in project.inactive_services],
         notes=_notes(findings),
         warnings=_in_order(findings.warnings),
+        former_volumes={
+            f"{project.name}_{each.path.removeprefix('volumes.')}": each
+            for each in project.warnings
+            if each.path.startswith("volumes.")
+        },
     )
     if findings.problems:
         # Only the cluster knows whether an external volume or a bind mount is local.

@@ -44,8 +44,11 @@ class SimulatedSwarm:
         self.said: list[str] = []
         self.releases = StoredReleases()
 
-    def deployment(self, text, *, name="shop", prune=False, **more) -> Deployment:
-        stack, typed = stack_of(name, yaml.safe_load(text)), ["nodeagent", "deploy", "demo", "f"]
+    def deployment(self, text, *, name="shop", prune=False, overrides=(), **more) -> Deployment:
+        stack, typed = (
+            stack_of(name, yaml.safe_load(text), *overrides),
+            ["nodeagent", "deploy", "demo", "f"],
+        )
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
         this: Any = self
         self.changes, self.said = [], []

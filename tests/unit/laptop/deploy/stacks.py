@@ -11,7 +11,7 @@ from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.translate.stack import translate
 
 
-def stack_of(name: str, content) -> StackSpecs:
+def stack_of(name: str, content, *overrides: str) -> StackSpecs:
     """Each volume that a service mounts is defined, unless `content` does that."""
     mounts = [mount for each in content["services"].values() for mount in each.get("volumes", ())]
     volumes: dict[str, object] = {
@@ -20,4 +20,7 @@ def stack_of(name: str, content) -> StackSpecs:
     with TemporaryDirectory() as directory:
         path = Path(directory, "stack.yaml")
         path.write_text(json.dumps(content | {"volumes": volumes | content.get("volumes", {})}))
-        return translate(read_project([path], {}, name=name))
+        others = [Path(directory, f"{number}.yaml") for number in range(len(overrides))]
+        for other, text in zip(others, overrides, strict=True):
+            other.write_text(text)
+        return translate(read_project([path, *others], {}, name=name))

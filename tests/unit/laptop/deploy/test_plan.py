@@ -251,3 +251,12 @@ def test_a_service_of_an_inactive_profile_is_not_pruned(swarm):
     text = "services: {web: {image: a}, debug: {image: b, profiles: [PROFILES]}}"
     swarm.deploy(text.replace("PROFILES", ""))
     assert swarm.deploy(text, prune=True) == []
+
+
+def test_a_merge_that_differs_from_0_5_0_does_not_exchange_a_volume(swarm):
+    base = web(f"{MOUNT}, deploy: {{mode: global}}", "volumes: {data: {name: production}}")
+    running = {"overrides": ["volumes: {data: {name: !reset }}"]}
+    [change] = swarm.plan(base, **running).services
+    swarm.services["shop_web"] = {"ID": "shop_web", "Spec": change.spec}
+    assert "write `name: !reset`" in refusal(swarm, base, overrides=["volumes: {data: {}}"])
+    assert lines_for(swarm, base, **running) == [UNCHANGED]
