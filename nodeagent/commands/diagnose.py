@@ -429,9 +429,18 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
 
 
 def explain_service(cluster: RemoteCluster, word: str) -> None:
-    """Print what `diagnose CLUSTER SERVICE` prints."""
-    defaults = {"wait": False, "json": False, "all": False, "deep": False, "only": ()}
-    _diagnose_cluster(argparse.Namespace(service=word, **defaults), cluster)
+    """Print the faults of a service or stack that a command has given up on, if any are found."""
+    from nodeagent.laptop import diagnose
+
+    began = cluster.clock.monotonic()
+    reports = diagnose.diagnose_all(cluster, options=())
+    took_s = cluster.clock.monotonic() - began
+    reports = diagnose.with_servers_advice(cluster, reports, word)
+    verdict = diagnose.judge_cluster_service(diagnose.without_waiting(reports), word)
+    if verdict.outcome in ("fail", "warn"):
+        command = cluster.directory.command("diagnose", word)
+        text = diagnose.as_text(verdict, _terminal(), took_s, is_all=False, command=command)
+        sys.stdout.write(text)
 
 
 def _diagnose_node(

@@ -175,6 +175,20 @@ def with_servers_advice(
     return reports
 
 
+def without_waiting(reports: ClusterReports) -> ClusterReports:
+    """Return the reports with each fault of a service as a failure, even if it is still new."""
+
+    def as_failure(result: Result) -> Result:
+        is_new_fault = result.status == "converging" and result.finding and result.finding.service
+        return replace(result, status="fail") if is_new_fault else result
+
+    by_machine = dict(reports.by_machine)
+    for machine, report in reports.answers.items():
+        verdict = replace(report.verdict, results=tuple(map(as_failure, report.verdict.results)))
+        by_machine[machine] = replace(report, verdict=verdict)
+    return replace(reports, by_machine=by_machine)
+
+
 def parse_report_of(machine: Target, data: Any) -> NodeReport:
     """Parse a report, and limit it if it is from a worker; raises ValueError."""
     report = _parse_report(data)

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.cli import main
+from nodeagent.commands.diagnose import explain_service
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose.collect import Context
@@ -21,7 +22,7 @@ from nodeagent.laptop.status import ClusterStatus
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases.functional import container, failed, failing
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.fakes import make_spec
+from tests.unit.fakes import FakeClock, make_spec
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "facts.server.json"
 NOW = FakeProbes().clock()["now"]
@@ -124,6 +125,28 @@ def test_a_clusters_verdict_names_a_failing_service_once(
         verdict = laptop_diagnose.judge_cluster_service(reports, word)
     assert laptop_diagnose.headline(verdict).startswith(start)
     assert len(verdict.findings) == (verdict.outcome != "ok")
+
+
+@pytest.mark.parametrize(("word", "expected"), [("web", "BROKEN"), ("shop", "")])
+def test_a_failed_deployment_is_explained_without_waiting(
+    word: str,
+    expected: str,
+    tmp_path: Path,
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    diagnose(ELSEWHERE, tmp_path, "--json")
+    report = json.loads(capfd.readouterr().out)
+    [row] = [each for each in report["checks"] if each["status"] == "fail"]
+    row["status"] = report["verdict"]["outcome"] = "converging"
+    server = Target(name="server1", ssh="server1", address="", role="server")
+    by_machine: dict[Target, Any] = {server: laptop_diagnose.parse_report_of(server, report)}
+    reports = laptop_diagnose.ClusterReports(by_machine, ClusterStatus(""))
+    monkeypatch.setattr(laptop_diagnose, "diagnose_all", Mock(return_value=reports))
+    explain_service(Mock(clock=FakeClock()), word)
+    said = capfd.readouterr().out
+    assert said.partition(" ")[0] == expected
+    assert "WAITING" not in said
 
 
 FAILURE = failing("worker2")["meant.services"]["failures"][0]["failure"]
