@@ -179,6 +179,15 @@ _NOT_COMPARED = tuple(
 _KEYS_NOT_COMPARED = ("SecretID", "ConfigID", "Consistency")
 _ITEM_DEFAULTS = {"Protocol": "tcp", "PublishMode": "ingress", "Propagation": "rprivate"}
 _USERS_MAPPINGS = ("Labels", "Options", "DriverOpts")
+#: The file's names for the settings within a list's item.
+_ITEM_SETTINGS = {
+    "Aliases": "aliases",
+    "DriverOpts": "driver_opts",
+    "BindOptions": "bind",
+    "TmpfsOptions": "tmpfs",
+    "VolumeOptions": "volume",
+    "File": "uid, gid or mode",
+}
 
 
 @frozen_dataclass
@@ -213,6 +222,9 @@ def _describe(field: Field, old: Any, new: Any) -> Difference:
     if rule.default is not None:
         old, new = (rule.default if each is None else each for each in (old, new))
     before, after = _show(rule, old), _show(rule, new)
+    if before == after and isinstance(old, Mapping) and isinstance(new, Mapping):
+        settings = [text for key, text in _ITEM_SETTINGS.items() if old.get(key) != new.get(key)]
+        name += f" ({', '.join(settings)})" if settings else ""
     if old is None:
         return Difference(name, part, "added", before, after)
     return Difference(name, part, "removed" if new is None else "changed", before, after)

@@ -7,7 +7,7 @@ campaign `deploy` compares that with real Engines. This module has no side effec
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any, Literal
 
@@ -181,7 +181,7 @@ def _compare(
     if before != after:
         found.insert(0, Difference("mode", "task", "changed", before, after))
         return replace(change, action="replace", differences=found, restarted=tasks)
-    spec = _keep_unchanged_parts(change.spec, present, {each.part for each in found})
+    spec = _keep_unchanged_parts(change.spec, present, tasks, seen)
     change = replace(
         change, action="update" if found else "unchanged", spec=spec, differences=found
     )
@@ -192,13 +192,22 @@ def _compare(
     if not found and (present.is_paused or present.is_rolled_back):
         change = replace(change, action="update", reason="its last update has failed")
     if _is_stuck(present, change.service, seen):
-        forced = with_force_update(spec, present.template.force_update + 1)
-        return replace(change, action="update", spec=forced, reason="none of its tasks has started")
+        return _forced(change, present, tasks, "none of its tasks has started")
     # Even without our update, a task that an earlier one has not reached yet is replaced.
     nodes = {node.id: _with_records(node, records) for node in seen.swarm.nodes}
     restarted = [task for task in tasks if _restarts(task, change, nodes, seen)]
     kept = [task for task in tasks if task not in restarted]
+    for task in kept if change.action == "update" else ():
+        if reason := _reason_to_force(task, change, present):
+            return _forced(change, present, tasks, reason)
     return replace(change, restarted=restarted, kept=kept)
+
+
+def _forced(
+    change: ServiceChange, present: SwarmService, tasks: Sequence[SwarmTask], reason: str
+) -> ServiceChange:
+    spec = with_force_update(change.spec, present.template.force_update + 1)
+    return replace(change, action="update", spec=spec, restarted=tasks, reason=reason)
 
 
 def _differences(present: JsonObject, wanted: JsonObject) -> list[Difference]:
@@ -207,20 +216,38 @@ def _differences(present: JsonObject, wanted: JsonObject) -> list[Difference]:
     return [each for each in found if each.name.removeprefix("deploy.labels ") not in hidden]
 
 
+def _changed_parts(before: JsonObject, after: JsonObject, seen: Observation) -> set[fields.Part]:
+    found = fields.differences(with_network_names(before, seen), with_network_names(after, seen))
+    return {each.part for each in found}
+
+
+def _started_with(task: SwarmTask, present: SwarmService) -> JsonObject:
+    """Return the parts of its service's spec that a task was created from."""
+    is_unfinished = present.is_paused or present.is_updating
+    is_earlier = is_unfinished and task.created_at < present.update_started_at
+    spec = (is_earlier and present.previous) or present.spec
+    return {"TaskTemplate": task.template.data, "EndpointSpec": spec.get("EndpointSpec")}
+
+
 def _keep_unchanged_parts(
-    spec: JsonObject, present: SwarmService, changed: Collection[str]
+    spec: JsonObject, present: SwarmService, tasks: Sequence[SwarmTask], seen: Observation
 ) -> JsonObject:
-    """The Swarm restarts tasks if a part is only written differently, such as with a default."""
-    template, old_template = spec["TaskTemplate"], present.template.data
-    if "task" not in changed:
-        placement = (
-            template["Placement"] if "placement" in changed else old_template.get("Placement")
-        )
-        template = {**old_template, "Placement": placement}
-    spec = {**spec, "TaskTemplate": {**template, "ForceUpdate": present.template.force_update}}
-    if "endpoint" not in changed:
-        spec["EndpointSpec"] = present.spec.get("EndpointSpec")
-    return spec
+    """The Swarm restarts tasks if a part is only written differently, such as with a default.
+
+    After a failed update, the part may be that of the tasks which the update has not reached.
+    """
+    started = [_started_with(task, present) for task in tasks if not present.is_job]
+    known = [(each, _changed_parts(each, spec, seen)) for each in (present.spec, *started)]
+
+    def written(*parts: fields.Part) -> JsonObject:
+        """Return the first known spec in which these parts are unchanged, or else the new one."""
+        new = with_force_update(spec, present.template.force_update)
+        return next((each for each, changed in known if changed.isdisjoint(parts)), new)
+
+    placement = written("task", "placement")["TaskTemplate"].get("Placement")
+    template = {**written("task")["TaskTemplate"], "Placement": placement}
+    endpoint = written("endpoint").get("EndpointSpec")
+    return {**spec, "TaskTemplate": template, "EndpointSpec": endpoint}
 
 
 def _plan_job(change: ServiceChange, active: Sequence[SwarmTask]) -> ServiceChange:
@@ -259,23 +286,32 @@ def _restarts(
 ) -> bool:
     present, template = change.present, change.service.template
     assert present is not None
-    if any(each.part == "endpoint" for each in change.differences):
+    changed = _changed_parts(_started_with(task, present), change.spec, seen)
+    if "task" in changed or task.template.force_update != template.force_update:
         return True
-    if present.is_paused and present.has_new_endpoint:
-        return task.created_at < present.update_started_at
-    if task.template.force_update != template.force_update:
-        return True
-    own, new = ({"TaskTemplate": each.data} for each in (task.template, template))
-    found = fields.differences(with_network_names(own, seen), with_network_names(new, seen))
-    if any(each.part == "task" for each in found):
-        return True
-    if not found:
-        return False
-    # The Swarm overlooks a new placement or a new login, but not both.
-    login_changed_at = str(present.labels.get(LOGIN_LABEL, "")).partition("@")[2]
-    if login_changed_at.isdecimal() and task.created_at < int(login_changed_at):
-        return True
+    if _has_placement(task, change):
+        return "endpoint" in changed
     return task.node_id not in nodes or not meets_constraints(template, nodes[task.node_id])
+
+
+def _has_placement(task: SwarmTask, change: ServiceChange) -> bool:
+    return task.template.data.get("Placement") == change.service.template.data.get("Placement")
+
+
+def _reason_to_force(task: SwarmTask, change: ServiceChange, present: SwarmService) -> str:
+    """Return why a task that has another placement, and may stay on its node, has to restart."""
+    if _has_placement(task, change):
+        return ""
+    # The Swarm does not compare the ports of such a task, so it would keep the old ones.
+    own, new = _started_with(task, present)["EndpointSpec"], change.spec["EndpointSpec"]
+    if fields.differences({"EndpointSpec": own}, {"EndpointSpec": new}):
+        return "its tasks need the new ports or endpoint mode"
+    # It does compare the login. We cannot tell whether one from Docker's client was the same.
+    login_changed_at = str(present.labels.get(LOGIN_LABEL, "")).partition("@")[2]
+    has_old_login = login_changed_at.isdecimal() and task.created_at < int(login_changed_at)
+    if has_old_login and any(each.part == "placement" for each in change.differences):
+        return "its registry login has changed since its tasks started"
+    return ""
 
 
 # -- The registry login
@@ -303,10 +339,7 @@ def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
 
 
 def _tolerates_new_login(task: SwarmTask, change: ServiceChange) -> bool:
-    has_same_placement = (
-        task.template.data.get("Placement") == change.spec["TaskTemplate"]["Placement"]
-    )
-    return has_same_placement and task.state in ("ready", "starting", "running")
+    return _has_placement(task, change) and task.state in ("ready", "starting", "running")
 
 
 def _labelled(change: ServiceChange, login_label: str) -> ServiceChange:

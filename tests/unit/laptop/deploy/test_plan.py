@@ -55,12 +55,23 @@ EDITS = {
     "a command": ("command: a hush1", "command: a hush2", [RESTARTS, "  command: changed"]),
     "a limit": ("mem_limit: 1g", "mem_limit: 64m", [RESTARTS, "  limits.memory: 1024M → 64M"]),
     "a port": ("", "ports: [443:443/udp]", [RESTARTS, "  ports 443:443/udp: added"]),
+    "an alias": ("", "container_name: a", [RESTARTS, "  networks shop_default (aliases): changed"]),
     "replicas": ("", "deploy: {replicas: 3}", [STAYS, "  replicas: 1 → 3"]),
     "a label": ("", "deploy: {labels: {a: hush}}", [STAYS, "  deploy.labels a: added"]),
     "a constraint that is met": (
         "",
         "deploy: {placement: {constraints: [node.role == manager]}}",
         [STAYS, "  constraints node.role==manager: added"],
+    ),
+    "a port beside a constraint": (
+        "",
+        "ports: [80:80], deploy: {placement: {max_replicas_per_node: 1}}",
+        [
+            RESTARTS,
+            "  max_replicas_per_node: none → 1",
+            "  ports 80:80/tcp: added",
+            "  its tasks need the new ports or endpoint mode",
+        ],
     ),
     "a constraint that is not": (
         "",
@@ -174,6 +185,16 @@ def test_a_failed_update_is_reset(swarm, state):
     swarm.deploy(web())
     swarm.services["shop_web"]["UpdateStatus"] = {"State": state}
     assert swarm.deploy(web()) == [["shop_web"]]
+
+
+def test_going_back_from_a_paused_update_sends_what_the_old_tasks_have(swarm):
+    swarm.deploy(web("stop_grace_period: 10s"))
+    stored = swarm.services["shop_web"]
+    [failed] = swarm.plan(web("user: other, ports: [80:80]")).services
+    stored |= {"PreviousSpec": stored["Spec"], "Spec": failed.spec}
+    stored["UpdateStatus"] = {"State": "paused", "StartedAt": "2030-01-01T00:00:00Z"}
+    [change] = swarm.plan(web()).services
+    assert (change.spec["TaskTemplate"], change.restarted) == (swarm.tasks[0]["Spec"], [])
 
 
 @pytest.mark.parametrize(
