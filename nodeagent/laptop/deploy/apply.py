@@ -235,7 +235,8 @@ class Applier:
 
     def _report(self, rollout: StackRollout, title: str) -> str:
         """Print the diagnosis and the logs, and return the message that ends the command."""
-        self._explain(rollout.failed or rollout.unfinished)
+        failing = [each for each in rollout.unfinished if each.state != "starting" or each.task]
+        self._explain(failing if rollout.failed else rollout.unfinished)
         lines = [one_line(f"  {each.name}: {each.text}") for each in rollout.unfinished]
         return "\n".join([title, *lines, *self._describe_unsent()])
 
@@ -252,14 +253,14 @@ class Applier:
         yield from (one_line(f"{state}: {', '.join(groups[state])}.") for state in groups)
 
     def _explain(self, culprits: Sequence[ServiceOutcome]) -> None:
+        # The logs are read first, because the Swarm keeps only the last few tasks of a crash loop.
+        tasks = {each.name: each.task for each in culprits if each.task and each.task.container_id}
+        logs = {name: self.target.read_log(task.id) for name, task in tasks.items()}
         with contextlib.suppress(HostError):
             self.explain(culprits[0].name if len(culprits) == 1 else self.plan.stack.name)
-        for culprit in culprits:
-            if culprit.task is None or not culprit.task.container_id:
-                continue
-            if lines := self.target.read_log(culprit.task.id):
-                self.say(f"The last lines in the log of {culprit.name}:")
-                self.say("\n".join(f"  {one_line(line[:500])}" for line in lines))
+        for name in (name for name in logs if logs[name]):
+            self.say(f"The last lines in the log of {name}:")
+            self.say("\n".join(f"  {one_line(line[:500])}" for line in logs[name]))
 
     # -- Afterwards
 

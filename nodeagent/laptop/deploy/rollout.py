@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal, get_args
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -120,6 +121,10 @@ class StackRollout:
 
     def _last_failure(self, service: SwarmService, tasks: Sequence[SwarmTask]) -> SwarmTask | None:
         failures = [each for each in tasks if each.has_ended and each.id not in self.earlier_tasks]
+        # The release that is being replaced may be failing, too.
+        if not (service.is_job or service.update_state.startswith("rollback")):
+            same = partial(service.template.is_same_as, but_for="Placement")
+            failures = [task for task in failures if same(task.template)]
         if may_complete(service):
             failures = [task for task in failures if task.state != "complete"]
         return max(failures, key=lambda task: (task.version, task.updated_at), default=None)

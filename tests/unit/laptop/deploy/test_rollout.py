@@ -65,6 +65,11 @@ CASES = {
         ("waiting", None),
     ),
     "keeps exiting": (service(), lambda s: [numbered("failed", s // 5)], ("failed", 30)),
+    "replaces a release that keeps exiting": (
+        service("updating"),
+        lambda s: [task("starting"), numbered("failed", s // 5, Spec={"ContainerSpec": {}})],
+        ("waiting", None),
+    ),
     "has failed once": (
         service(),
         lambda s: [numbered("failed"), numbered("starting" if s < 60 else "running", 1)],
