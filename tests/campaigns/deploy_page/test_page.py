@@ -32,8 +32,24 @@ def edit(file: Path, old: str, new: str) -> None:
 
 
 def test_the_first_deployment_pulls_from_a_private_registry(reader: Developer) -> None:
-    reader.follow_until("${TAG}")
+    reader.follow_until("# compose.yaml")
     assert reader.served_version() == "1.0"
+
+
+def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
+    reader: Developer, machines: dict[str, Machine]
+) -> None:
+    laptop = reader.laptop
+    laptop.must("mkdir -p data/pages && echo Welcome > data/pages/index")
+    reader.follow_until("--print-fixes")
+    assert laptop.type("nodeagent deploy demo compose.yaml").endswith("exit 78")
+    reader.follow_until("${TAG}")
+    fixes = (laptop.home / "swarm.yaml").read_text()
+    print(fixes)
+    [(first, second)] = re.findall(r"# +(tar .*\|)\n *# +(nodeagent exec .*)", fixes)
+    laptop.must(f"{first}\n{second.replace('DIR', 'demo')}")
+    assert reader.in_container("wiki_web", "cat /data/pages/index") == "Welcome"
+    machines["server1"].sh("docker stack rm wiki")
 
 
 def test_an_image_is_built_and_deployed_without_the_clusters_keys(reader: Developer) -> None:

@@ -53,6 +53,7 @@ class Owner:
         self,
         numbers: Mapping[str, int],
         *,
+        flavour: str = "trixie",
         for_wireguard: bool = False,
         prepare: Callable[[Machine], None] = lambda _machine: None,
     ) -> None:
@@ -69,7 +70,9 @@ class Owner:
         packages = self.lab.serve(images.repository(PACKAGES, "trixie"), "restic")
         lines = []
         for name, number in numbers.items():
-            machine = self.lab.machine(name, address=f"10.10.0.{number}", own_kernel=for_wireguard)
+            machine = self.lab.machine(
+                name, flavour=flavour, address=f"10.10.0.{number}", own_kernel=for_wireguard
+            )
             self.machines[name] = machine
             let_in(machine, f"192.0.2.{number}", self.key)
             repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n", *sources)
