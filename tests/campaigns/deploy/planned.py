@@ -72,7 +72,7 @@ class Planned:
         return f"nodeagent deploy demo {stack}.yaml --name {stack}"
 
     def configure_docker(self, config: Json) -> None:
-        (self.laptop.home / "docker/config.json").write_text(json.dumps(config))
+        Path(self.laptop.environment["DOCKER_CONFIG"], "config.json").write_text(json.dumps(config))
 
     def log_in(self, account: str = registry.ACCOUNT) -> None:
         login = {"auth": base64.b64encode(account.encode()).decode()}
@@ -131,7 +131,8 @@ class Planned:
 
     def refused(self, stack: str, *words: str) -> list[str]:
         """Check that the plan and the deployment refuse alike; return the printed commands."""
-        listing = "for kind in service network config secret; do docker $kind ls -q | sort; done"
+        label = f"label=com.docker.stack.namespace={stack}"
+        listing = f"for kind in network config secret; do docker $kind ls -qf {label} | sort; done"
         before = self.services(stack), self.server.sh(listing)
         for option in ("--plan", ""):
             said = self.laptop.type(f"{self.command(stack)} {option}")
