@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import tarfile
-from pathlib import Path
-
 import pytest
 
 from tests.lab.clusters import cluster
@@ -20,21 +16,7 @@ def owner(lab, tmp_path_factory):
         made.rent({"server1": 11, "server2": 12, "server3": 13})
         tags = f"for tag in 1.0 1.1; do docker tag {cluster.BOX_IMAGE} shop:$tag; done"
         cluster.on_all([*made.machines.values()], tags)
-        _install_psql(made.laptop.home)
+        standin_images.install_psql(made.laptop.home)
         (made.laptop.home / "bin/docker").symlink_to("/bin/false")  # hides any that the box has
         made.laptop.must("nodeagent bootstrap demo machines.txt --open")
         yield made
-
-
-def _install_psql(home: Path) -> None:
-    """Take it from the image, with its libraries."""
-    with tarfile.open(standin_images.archive(volumes.POSTGRES)) as archive:
-        [manifest] = json.load(archive.extractfile("manifest.json"))  # type: ignore[arg-type]
-        for name in manifest["Layers"]:
-            with tarfile.open(fileobj=archive.extractfile(name)) as layer:
-                layer.extractall(home / "postgres")
-    program = home / "bin/psql"
-    program.write_text(
-        f'#!/bin/sh\nexec chroot {home}/postgres /usr/lib/postgresql/17/bin/psql "$@"\n'
-    )
-    program.chmod(0o755)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter, defaultdict
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.scenarios.volumes import Owner
-from tests.lab.standins.laptop import Laptop
+from tests.lab.standins.laptop import Background
 from tests.lab.standins.reader import Reader
 from tests.lab.standins.terminal import type_in_terminal
 from tests.unit.agent.status.test_status import assert_fits
@@ -80,34 +79,6 @@ services:
   without-any-log: {<<: *service, logging: {driver: none}}
 """
 PSQL = "psql --host 127.0.0.1 --port 15432 --username shop -At --command"
-
-
-@dataclass
-class Background:
-    """A command in a second terminal."""
-
-    laptop: Laptop
-    name: str
-
-    @classmethod
-    def start(cls, laptop: Laptop, name: str, command: str) -> Background:
-        job = f"trap : INT; {command} >{name}.out 2>{name}.err; echo $? >{name}.code"
-        laptop.must(f"set -m; : >{name}.out; ({job}) >/dev/null 2>&1 & echo $! >{name}.pid")
-        return cls(laptop, name)
-
-    def read(self, suffix: str = "out") -> str:
-        file = self.laptop.home / f"{self.name}.{suffix}"
-        return file.read_text() if file.exists() else ""
-
-    def wait_for(self, pattern: str, suffix: str = "out") -> None:
-        def has_printed() -> bool | Waiting:
-            return bool(re.search(pattern, self.read(suffix))) or Waiting(self.read("err"))
-
-        wait_until(has_printed, TIMEOUT_S, f"{self.name} to print {pattern}", pause_s=0.5)
-
-    def interrupt(self) -> None:
-        self.laptop.type(f"test -e {self.name}.code || kill -INT -- -$(cat {self.name}.pid)")
-        self.wait_for(r"\d", "code")
 
 
 @pytest.fixture(scope="module")

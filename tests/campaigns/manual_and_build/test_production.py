@@ -29,7 +29,7 @@ from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
 from tests.lab.rig.pages import printed
 from tests.lab.scenarios import volumes
-from tests.lab.standins import standin_images
+from tests.lab.standins import pebble, standin_images
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
@@ -39,7 +39,7 @@ PAGE = "production-example.md"
 EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
 DOMAIN, SECOND_DOMAIN = "www.example.com", "blog.example.com"
-ACME_PORT, ROOTS_PORT, AWAY_PORT, ALERTS_PORT = 14000, 15000, 8081, 8082
+AWAY_PORT, ALERTS_PORT = 8081, 8082
 TIMEOUT_S = 420  # an order that fails is made again by Caddy after 1, 3 and 5 minutes
 #: It keeps what is posted to it in the file that is its argument, a line for each request.
 WEBHOOK = f"""
@@ -110,23 +110,9 @@ class Site:
         wait_until(has_them, TIMEOUT_S, query)
 
 
-def acme_keys() -> Path:
-    """A directory with the key and the certificate of Pebble's own port."""
-
-    def build(part: Path) -> None:
-        part.mkdir()
-        host.run(
-            *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3650"),
-            *("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{GATEWAY}"),
-            *("-keyout", part / "key.pem", "-out", part / "cert.pem"),
-        )
-
-    return images.stored("acme-keys", [GATEWAY], build)
-
-
 def start_outside(stack: contextlib.ExitStack, lab: Lab, home: Path) -> None:
     """Start what is around the cluster: firewall, DNS, CA, and who gets backups and alerts."""
-    host.prepare(packages={"pebble": "/usr/bin/pebble", "rclone": "/usr/bin/rclone"})
+    host.prepare(packages={"rclone": "/usr/bin/rclone"})
     lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
     stack.callback(lab.run, "ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
     # The firewall closes only the port that bootstrap tries: the others are left to `ports`.
@@ -141,21 +127,7 @@ def start_outside(stack: contextlib.ExitStack, lab: Lab, home: Path) -> None:
         lab.start(name, *command, listens=lambda pid: is_listening_on(pid, "tcp", port))
         stack.callback(lab.stop, name)
 
-    certificate = acme_keys() / "cert.pem"
-    settings = {
-        "listenAddress": f"{GATEWAY}:{ACME_PORT}",
-        "managementListenAddress": f"{GATEWAY}:{ROOTS_PORT}",
-        "certificate": str(certificate),
-        "privateKey": str(acme_keys() / "key.pem"),
-        "httpPort": 80,
-        "tlsPort": 443,
-    }
-    (home / "pebble.json").write_text(json.dumps({"pebble": settings}))
-    pebble = ("pebble", "-config", home / "pebble.json", "-dnsserver", f"{GATEWAY}:53")
-    start("pebble", ROOTS_PORT, "env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0", *pebble)
-    root = f"https://{GATEWAY}:{ROOTS_PORT}/roots/0"
-    lab.run("curl", "-sSf", "--cacert", certificate, "--output", home / "root.crt", root)
-
+    stack.enter_context(pebble.started(lab, home))
     (home / "away").mkdir()
     rest = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{AWAY_PORT}", "--config=/dev/null")
     start("away", AWAY_PORT, *rest, "--user=prod", "--pass=hush-hush", home / "away")
@@ -176,7 +148,7 @@ def equip(home: Path) -> str:
 def boot_servers(stack: contextlib.ExitStack, lab: Lab, key: str) -> dict[str, Machine]:
     """Boot plain machines, with a source of packages, and with the images that they would pull."""
     services = yaml.safe_load((EXAMPLE / "stack.yaml").read_text("utf-8"))["services"]
-    trusted = acme_keys() / "cert.pem"
+    trusted = pebble.certificate()
     archives = [standin_images.archive(each["image"], trusted) for each in services.values()]
     urls = " ".join(lab.serve(archive) for archive in archives)
     packages = lab.serve(images.repository((*volumes.PACKAGES, *NFTABLES), "trixie"), "packages")
@@ -212,7 +184,7 @@ def deploy(stack: contextlib.ExitStack, lab: Lab, home: Path) -> Site:
     edit(prod / "cluster.yaml", "hashicorp/consul:2.1.0", images.CONSUL_IMAGE + source)
     away = f"rest:http://{GATEWAY}:{AWAY_PORT}"
     edit(prod / "cluster.yaml", "s3:https://s3.example.com/bucket", away)
-    edit(prod / "Caddyfile", "acme-v02.api.letsencrypt.org/directory", f"{GATEWAY}:{ACME_PORT}/dir")
+    edit(prod / "Caddyfile", "https://acme-v02.api.letsencrypt.org/directory", pebble.DIRECTORY)
     edit(prod / "alertmanager.yml", "https://alerts.example.com", f"http://{GATEWAY}:{ALERTS_PORT}")
 
     assert "All 3 nodes are ready" in laptop.must(printed(PAGE, "nodeagent bootstrap"))

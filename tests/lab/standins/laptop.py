@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.lab.rig import host
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
 
 #: For one command. `bootstrap` of a virtual machine on a busy box takes longest.
 COMMAND_S = 1500
+PRINT_S = 240  # for a line of a command in the background
 
 
 @dataclass
@@ -56,3 +58,31 @@ class Laptop:
         names = " ".join(re.findall(r"(?:^|\s)(\w+)=", text))
         said = self.must(f"{text}\ndeclare -p {names}")
         self.typed_before += "".join(re.findall(r"^declare .*\n", said, re.MULTILINE))
+
+
+@dataclass
+class Background:
+    """A command in a second terminal."""
+
+    laptop: Laptop
+    name: str
+
+    @classmethod
+    def start(cls, laptop: Laptop, name: str, command: str) -> Background:
+        job = f"trap : INT; {command} >{name}.out 2>{name}.err; echo $? >{name}.code"
+        laptop.must(f"set -m; : >{name}.out; ({job}) >/dev/null 2>&1 & echo $! >{name}.pid")
+        return cls(laptop, name)
+
+    def read(self, suffix: str = "out") -> str:
+        file = self.laptop.home / f"{self.name}.{suffix}"
+        return file.read_text() if file.exists() else ""
+
+    def wait_for(self, pattern: str, suffix: str = "out") -> None:
+        def has_printed() -> bool | Waiting:
+            return bool(re.search(pattern, self.read(suffix))) or Waiting(self.read("err"))
+
+        wait_until(has_printed, PRINT_S, f"{self.name} to print {pattern}", pause_s=0.5)
+
+    def interrupt(self) -> None:
+        self.laptop.type(f"test -e {self.name}.code || kill -INT -- -$(cat {self.name}.pid)")
+        self.wait_for(r"\d", "code")

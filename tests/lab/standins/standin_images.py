@@ -7,8 +7,10 @@ are those of the Dockerfile that is named beside each.
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
+import tarfile
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
@@ -204,6 +206,20 @@ def archive(image: str, trusted: Path | None = None) -> Path:
 
     recipe = [image, {**asdict(stand_in), "programs": programs}, texts]
     return images.stored(kind, recipe, build, ".tar")
+
+
+def install_psql(home: Path) -> None:
+    """Give a laptop the image's psql, with its libraries."""
+    with tarfile.open(archive("postgres:17")) as image:
+        [manifest] = json.load(image.extractfile("manifest.json"))  # type: ignore[arg-type]
+        for name in manifest["Layers"]:
+            with tarfile.open(fileobj=image.extractfile(name)) as layer:
+                layer.extractall(home / "postgres")
+    program = home / "bin/psql"
+    program.write_text(
+        f'#!/bin/sh\nexec chroot {home}/postgres /usr/lib/postgresql/17/bin/psql "$@"\n'
+    )
+    program.chmod(0o755)
 
 
 def _packages(suite: str) -> Path:
