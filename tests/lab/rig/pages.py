@@ -69,7 +69,7 @@ def readme_steps() -> list[Command | File]:
 
 def commands(code: str) -> list[Command]:
     """The commands in a block of code. Where it has prompts, the other lines are output."""
-    lines = re.split(r"(?<!\\)\n", code.rstrip("\n"))
+    lines = re.split(r"(?<![\\|])\n", code.rstrip("\n"))
     if not code.startswith("$ "):
         return [Command(line) for line in lines]
     found: list[Command] = []

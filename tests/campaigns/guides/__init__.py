@@ -1,0 +1,1 @@
+"""docs/from-compose.md, docs/staging.md and docs/https.md as they are printed."""
