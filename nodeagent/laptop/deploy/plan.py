@@ -49,6 +49,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     for change in changes.values():
         refusals += _refuse_service(change, planner)
         refusals += _refuse_ports(change, volumes, planner)
+    refusals += _refuse_modes(changes.values(), planner)
     holders = {
         name: [
             other.name for other, _ in _port_holders(change, seen.swarm) if other.name in changes
@@ -81,19 +82,34 @@ def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[R
         owner = f"belongs to the stack {present.stack}" if present.stack else "is in no stack"
         message = f"a service with the name {change.name} exists, and {owner}"
         yield Refusal(wanted.problem(message), ["Rename this service, or the stack with --name."])
-    elif present and change.action == "replace" and not (wanted.is_implied_job or present.is_job):
-        modes = f"from {mode_of(present)} to {mode_of(change.service)}"
-        advice = [
-            "To remove the service, which keeps its volumes, and to deploy it again:",
-            f"  {planner.directory.command('ssh')} -- docker service rm {change.name}",
-            f"  {shlex.join(planner.command)}",
-        ]
-        yield Refusal(wanted.problem(f"a Swarm cannot change its mode {modes}"), advice)
     if engine := change.unsupported.get("subpath"):
         message = f"`subpath` needs Docker {engine}; this one would mount the whole volume"
         yield Refusal(
             wanted.problem(message), ["Remove `subpath`, or upgrade Docker on the nodes."]
         )
+
+
+def _refuse_modes(changes: Collection[ServiceChange], planner: VolumePlanner) -> Iterator[Refusal]:
+    """The advice comes once, since a deployment is refused until all of them are removed."""
+    problems = {}
+    for change in changes:
+        present, wanted = change.present, change.wanted
+        if not present or present.stack != planner.stack or change.action != "replace":
+            continue
+        if not (wanted.is_implied_job or present.is_job):
+            modes = f"from {mode_of(present)} to {mode_of(change.service)}"
+            problems[change.name] = wanted.problem(f"a Swarm cannot change its mode {modes}")
+    if not problems:
+        return
+    *others, last = problems.values()
+    subject = "these services" if others else "the service"
+    advice = [
+        f"To remove {subject}, which keeps the volumes, and to deploy again:",
+        f"  {planner.directory.command('ssh')} -- docker service rm {' '.join(problems)}",
+        f"  {shlex.join(planner.command)}",
+    ]
+    yield from map(Refusal, others)
+    yield Refusal(last, advice)
 
 
 def _warn_of_services(changes: Sequence[ServiceChange], seen: Observation) -> Iterator[str]:

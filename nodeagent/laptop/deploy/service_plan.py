@@ -193,6 +193,9 @@ def _compare(
         change = replace(change, action="update", reason="its last update has failed")
     if _is_stuck(present, change.service, seen):
         return _forced(change, present, tasks, "none of its tasks has started")
+    is_scaled_down = change.service.replicas < present.replicas  # pending tasks are removed first
+    if not is_scaled_down and any(_is_abandoned(task, present) for task in tasks):
+        return _forced(change, present, tasks, "the Swarm has given up on a pending task")
     # Even without our update, a task that an earlier one has not reached yet is replaced.
     nodes = {node.id: _with_records(node, records) for node in seen.swarm.nodes}
     restarted = [task for task in tasks if _restarts(task, change, nodes, seen)]
@@ -273,6 +276,12 @@ def _is_stuck(present: SwarmService, wanted: SwarmService, seen: Observation) ->
     template = present.template
     gives_up = template.restart_condition != "any" or template.max_restarts > 0
     return gives_up and tasks[-1].state != "complete"
+
+
+def _is_abandoned(task: SwarmTask, present: SwarmService) -> bool:
+    """Whether an earlier update has left a task pending, beside others that run."""
+    is_unplaced = task.state == "pending" and bool(task.error) and not task.node_id
+    return is_unplaced and present.previous is not None and task.created_at < present.updated_at
 
 
 def _with_records(node: SwarmNode, records: Mapping[str, SwarmNode]) -> SwarmNode:

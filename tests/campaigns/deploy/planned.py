@@ -156,7 +156,7 @@ class Planned:
         wait_until(is_running, 240, f"the stack {stack}", pause_s=1)
 
     def remove_stacks(self) -> None:
-        self.server.sh("docker service ls -q | xargs -r docker service rm")
+        self.server.sh("docker service ls -q | xargs -r docker service rm", timeout_s=240)
 
 
 def restarting(plan: Mapping[str, Json]) -> set[str]:

@@ -95,9 +95,10 @@ def test_an_empty_tag_is_refused(site):
 
 
 def test_a_new_mode_is_applied_with_the_printed_commands(site):
-    site.write("mode", {"a": service(), "web": service()})
+    site.write("mode", {"a": service(), "web": service(), "agent": service()})
     site.deploy("mode")
-    site.write("mode", {"a": service("user: '1'"), "web": service("deploy: {mode: global}")})
+    everywhere = service("deploy: {mode: global}")
+    site.write("mode", {"a": service("user: '1'"), "web": everywhere, "agent": everywhere})
     for command in site.refused("mode", "from replicated to global"):
         site.laptop.must(command)
     assert len(site.tasks("mode")["web"]) == 2
@@ -165,6 +166,7 @@ def test_a_plan_a_refusal_and_a_failure_fit_80_columns(site):
         print(*screen.lines, sep="\n")
         assert (screen.exit_code, screen.broken_lines) == (exit_code, [])
         assert "WAITING" not in screen.words
+        return screen.words
 
     def write(*keys, word="one"):
         web = service("secrets: [a_long_name_for_the_database_password], privileged: true", *keys)
@@ -175,6 +177,6 @@ def test_a_plan_a_refusal_and_a_failure_fit_80_columns(site):
     show("", 0)
     write("deploy: {mode: global}")
     show("--plan", 3)
-    write(f"image: '{PRIVATE_IMAGE}', command: [sh, -c, 'echo no setting; exit 7']", word="two")
+    write(f"image: '{PRIVATE_IMAGE}', command: cat /absent", word="two")
     show("--plan", 0)
-    show("", 3)
+    assert "in the log of screen_web: cat: can't open '/absent'" in show("", 3)

@@ -259,19 +259,25 @@ def test_a_service_that_has_given_up_or_is_pending_starts_after_the_next_deploym
     services = {
         "once": service(ON_WORKER, mount, "restart: 'no'"),
         "pending": service("deploy: {placement: {constraints: [node.labels.later == yes]}}"),
+        "half": service(
+            TWO,
+            "deploy: {placement: {constraints: [node.labels.half == 1], max_replicas_per_node: 1}}",
+        ),
     }
+    site.server.sh("docker node update --label-add half=1 server1")
     for label in ("one", "two"):
-        services["pending"]["deploy"]["labels"] = {"release": label}
+        for key in ("pending", "half"):
+            services[key]["deploy"]["labels"] = {"release": label}
         site.write("stuck", services)
         said = site.laptop.type(site.command("stuck"))
         assert said.endswith("exit 3")
         assert "WAITING" not in said
-    site.server.sh("docker node update --label-add later=yes worker1")
+    site.server.sh("docker node update --label-add later=yes --label-add half=1 worker1")
     state = "docker service ps -f desired-state=running --format {{.CurrentState}} stuck_pending"
     wait_until(lambda: "Running" in site.server.sh(state), 60, "the pending task to start")
     site.owner["worker1"].sh("mkdir /srv/later")
     plan = site.deploy("stuck")
-    assert (plan["once"]["action"], plan["pending"]["action"]) == ("update", "unchanged")
+    assert [plan[key]["action"] for key in services] == ["update", "unchanged", "update"]
 
 
 def test_a_looping_migration_becomes_a_job_and_a_failed_one_leaves_the_old_release(site):

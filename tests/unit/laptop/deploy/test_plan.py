@@ -215,6 +215,19 @@ def test_a_service_that_would_never_start_is_forced_to(swarm, keys, desired, sta
     )
 
 
+@pytest.mark.parametrize(
+    ("updated", "replicas", "is_forced"),
+    [("2030", 2, True), ("2010", 2, False), ("2030", 1, False)],
+)
+def test_a_pending_task_that_an_update_has_left_is_replaced(swarm, updated, replicas, is_forced):
+    swarm.deploy(web("deploy: {replicas: 2}"))
+    swarm.services["shop_web"] |= {"PreviousSpec": {}, "UpdatedAt": f"{updated}-01-01T00:00:00Z"}
+    swarm.tasks[1] |= {"NodeID": "", "CreatedAt": "2020-01-01T00:00:00Z"}
+    swarm.tasks[1]["Status"] = {"State": "pending", "Err": "no suitable node"}
+    [change] = swarm.plan(web(f"deploy: {{replicas: {replicas}}}")).services
+    assert change.service.template.force_update == is_forced
+
+
 # -- Refusals
 
 NET = "networks: [net]"
@@ -254,6 +267,14 @@ def test_what_an_engine_cannot_do_is_refused_before_any_change(swarm, words):
     said = refusal(swarm, REFUSALS[words])
     assert words in said
     assert "hush" not in said
+
+
+def test_one_command_removes_all_services_whose_mode_changes(swarm):
+    text = "services: {a: {image: a, deploy: {KEYS}}, b: {image: b, deploy: {KEYS}}}"
+    swarm.deploy(text.replace("KEYS", ""))
+    said = refusal(swarm, text.replace("KEYS", "mode: global"))
+    assert said.endswith("docker service rm shop_a shop_b\n  nodeagent deploy demo f")
+    assert said.count("docker service rm") == 1
 
 
 def test_a_field_that_the_engine_would_drop_gets_a_warning_and_is_no_change(swarm):
