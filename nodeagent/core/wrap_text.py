@@ -29,8 +29,9 @@ def wrap_row(head: str, message: str, tail: str, columns: int) -> list[str]:
 def lay_out_table(rows: Sequence[Sequence[str]], columns: int) -> list[list[str]]:
     """Return the lines of each row, the first of which is the header. No cell is shortened.
 
-    If the table is too wide, its longest cells do not count for their columns' widths. Such a cell
-    pushes the rest of its row to the right, and what no longer fits goes on the next line.
+    If the table is too wide, its longest cells do not count for their columns' widths. In the first
+    column, such a cell gets its own line, as in the output of `df`. Elsewhere it pushes the rest of
+    its row to the right, and what no longer fits goes on the next line.
     """
     lengths = [
         sorted({max(len(cell), len(title)) for cell in (title, *cells)})
@@ -51,7 +52,8 @@ def _lay_out_row(row: Sequence[str], starts: Sequence[int], columns: int) -> lis
     for cell, column_start in zip(row, starts, strict=True):
         for part in textwrap.wrap(cell, columns - len(_GAP), break_on_hyphens=False):
             start = max(column_start, len(lines[-1] + _GAP)) if lines[-1] else column_start
-            if start + len(part) > columns:
+            is_after_long_name = column_start == starts[1] < start
+            if is_after_long_name or start + len(part) > columns:
                 lines.append("")
                 start = min(column_start, columns - len(part))
             lines[-1] = lines[-1].ljust(start) + part

@@ -31,7 +31,7 @@ services:
     environment: {{POSTGRES_USER: shop, POSTGRES_PASSWORD_FILE: /run/secrets/word}}
     secrets: [word]
     volumes: [data:/var/lib/postgresql/data]
-    healthcheck: {{test: pg_isready --host 127.0.0.1, interval: 2s, start_period: 10m}}
+    healthcheck: {{test: pg_isready -h 127.0.0.1 -U shop, interval: 2s, start_period: 10m}}
     deploy: {{endpoint_mode: dnsrr}}
   migrate:
     image: shop:${{RELEASE:-1.0}}
