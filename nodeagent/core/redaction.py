@@ -89,7 +89,10 @@ class Redactor:
         """Return a text with `[redacted]` in place of each secret, and no command's arguments."""
         if content.isidentifier() or not content:  # as most facts are
             return content
-        content = self._without_arguments(content)
+        return self.without_secrets(self._without_arguments(content))
+
+    def without_secrets(self, content: str) -> str:
+        """Like `text`, but keeps commands. Only this takes a short time for any long text."""
         for rule, pattern in _compiled_patterns():
             content = pattern.sub(functools.partial(self._replacement, rule), content)
         return content

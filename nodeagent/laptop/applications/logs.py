@@ -17,7 +17,7 @@ from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, sanitize
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import redact, safe_line
+from nodeagent.core.redaction import Redactor, safe_line
 from nodeagent.laptop.applications import on_node
 from nodeagent.laptop.applications.selection import Selection, select
 from nodeagent.laptop.machines.machine_list import Target
@@ -214,7 +214,7 @@ class _LineFormat:
     def line(self, node: str, message: Message) -> str:
         """Return a line without control characters, and without anything like a secret."""
         at = time.strftime("%b %d %H:%M:%S", time.gmtime(message.at_ns // 10**9))
-        text = redact(one_line(sanitize(message.text).expandtabs()))
+        text = Redactor().without_secrets(one_line(sanitize(message.text).expandtabs()))
         return f"{_replica(message.task):{self.task_width}}  {node:{self.node_width}}  {at} {text}"
 
 

@@ -68,6 +68,15 @@ def test_no_log_can_change_the_terminal(swarm, engines, capfd, has_terminal):
     ]
 
 
+def test_quoted_commands_do_not_make_a_line_grow(swarm, engines, capfd):
+    """The filter for runc's errors would make megabytes of a long line like this."""
+    swarm.service("web", "worker1")
+    line = 'exec: "' * 50
+    engines["worker1"].add(swarm.tasks[0], (1, 1, f"{line}\n".encode()))
+    assert main(["logs", "demo", "web"]) == Exit.OK
+    assert texts(capfd.readouterr().out) == [line]
+
+
 def test_on_a_terminal_only_a_tasks_name_is_at_the_margin():
     first, *rest = _break_line(f"web.1  worker1  {'x' * 200} db.1  worker1  forged").split("\n")
     assert first.startswith("web.1")
