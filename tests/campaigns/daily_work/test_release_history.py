@@ -101,7 +101,7 @@ def test_the_releases_are_listed_without_secrets_and_are_in_the_backup(owner):
 def test_a_worker_cannot_read_the_releases(owner):
     owner.rent({"worker1": 21})
     worker = owner["worker1"]
-    owner.laptop.must("nodeagent add demo worker1 192.0.2.21 10.10.0.21")
+    owner.laptop.must("nodeagent add demo worker1 192.0.2.21 10.10.0.21 --open")
     assert "not a swarm manager" in worker.sh("docker config ls 2>&1", check=False)
     assert worker.sh("grep -rla shop.release /var/lib/docker/swarm /var/lib/nodeagent || :") == ""
     assert "release" not in worker.sh(
