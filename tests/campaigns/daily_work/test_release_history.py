@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from tests.campaigns.daily_work.test_looking import Background
 from tests.lab.rig import pages
 from tests.lab.scenarios import volumes
+from tests.lab.standins.laptop import Background
 from tests.lab.standins.terminal import type_in_terminal
 
 pytestmark = pytest.mark.in_order
@@ -113,7 +113,7 @@ def test_the_stack_is_removed_with_its_volume_and_restored_with_all_rows(owner):
     """The database is written to until the command stops it."""
     node = database_node(owner)
     with volumes.writing([node], "shop_db") as writes:
-        screen = type_in_terminal(owner.laptop, on_page("--volumes"), "y")
+        screen = type_in_terminal(owner.laptop, on_page("shop --volumes"), "y")
         print(*screen.lines, sep="\n")
         assert (screen.exit_code, screen.broken_lines) == (0, [])
         left = "for it in volume network; do docker $it ls -qf name=shop; done"
