@@ -29,9 +29,11 @@ class StackObject:
     node: str = ""
     stays_because: str = ""
     needs_backup: bool = False
+    is_old_copy: bool = False  # a move has left it behind, and has backed it up
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.name}" + f" on {self.node}" * bool(self.node)
+        kind = "old copy of the volume" if self.is_old_copy else self.kind
+        return f"{kind} {self.name}" + f" on {self.node}" * bool(self.node)
 
 
 @frozen_dataclass
@@ -133,7 +135,10 @@ class _VolumeFinder:
                 continue
             reason = self._why_it_stays(volume, users, containers)
             needs_backup = any(mounts(each, volume.name) for each in users or [_mounting(volume)])
-            yield StackObject("volume", volume.name, node, reason, needs_backup)
+            is_old = volume.name in listed.blocked
+            yield StackObject(
+                "volume", volume.name, node, reason, needs_backup and not is_old, is_old
+            )
 
     def _why_it_stays(
         self, volume: Volume, users: Sequence[SwarmService], containers: Sequence[ListedContainer]

@@ -130,7 +130,7 @@ class Undeployment:
     def _print(self, survey: _Survey) -> None:
         for line in survey.removal.lines():
             self.say(line)
-        removed = survey.removal.removed_volumes
+        removed = [each for each in survey.removal.removed_volumes if not each.is_old_copy]
         if survey.has_storage and any(each.needs_backup for each in removed):
             self.say("The volumes are backed up after the services have stopped.")
         if lost := {

@@ -286,7 +286,9 @@ class _Target:
         for node in nodes:
             engine = self.cluster.engines[node.name]
             containers = tuple(each.data for each in engine.containers())
-            listings[node.name] = NodeListings("", tuple(engine.volumes()), containers, (), {}, {})
+            volumes = tuple(engine.volumes())
+            blocked = tuple(v["Name"] for v in volumes if not engine.place(v["Name"]).exists())
+            listings[node.name] = NodeListings("", volumes, containers, blocked, {}, {})
         return listings
 
     def back_up(self):

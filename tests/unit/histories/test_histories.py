@@ -383,10 +383,14 @@ class History:
     def undeploy_and_restore(self) -> None:
         """The volume comes back with every row, including those of the last moment."""
         cluster, swarm = self.cluster, self.cluster.swarm
+        self.must(f"nodeagent move demo blog_db {self.other_node('blog_posts')}")
+        cluster.rounds(3)
         [removal] = self.type("nodeagent undeploy demo blog --volumes")
         assert removal.error is None or "has no stack blog" in str(removal.error)
         assert ("blog_db" in swarm.services, swarm.releases.of("blog")) == (False, [])
-        assert not any(each.place("blog_posts").exists() for each in cluster.engines.values())
+        assert not any(
+            each.place("blog_posts").parent.exists() for each in cluster.engines.values()
+        )
         cluster.rounds(3)
         assert cluster.faults == []
         self.insist(self.type("nodeagent restore demo volume/blog_posts")[0])
