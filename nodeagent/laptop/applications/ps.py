@@ -13,7 +13,6 @@ from nodeagent.laptop.applications.selection import Selection, select
 from nodeagent.laptop.services import ask_manager
 from nodeagent.laptop.sessions import task_name
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.volumes import with_records
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_source_of
@@ -99,6 +98,8 @@ def read_overview(cluster: RemoteCluster, word: str | None) -> Overview:
     overview = replace(overview, tasks=tasks)
     if not any(map(_listed_mounts, services)):
         return overview
+    from nodeagent.laptop.volumes import with_records  # it takes a quarter of the time to start
+
     locations = Locations(swarm, keys_of(cluster.directory.cluster_name()), {})
     servers = sorted(cluster.servers, key=lambda each: each != server)
     try:

@@ -7,6 +7,7 @@ import re
 from collections import Counter, defaultdict
 from typing import Any
 
+import psutil
 import pytest
 
 from tests.lab.clusters import cluster
@@ -273,6 +274,17 @@ def test_a_move(shop, follower, tunnel):
     assert follower.read("err") == ""
 
 
+def test_the_ssh_sessions_are_cut(shop, follower, tunnel):
+    for command in (follower, tunnel):
+        children = psutil.Process(int(command.read("pid"))).children(recursive=True)
+        for process in children:
+            if process.name() == "ssh":
+                process.kill()
+    follower.wait_for("no log from", "err")
+    assert shop.laptop.must(f"{PSQL} 'SELECT 1'") == "1\nexit 0"
+    assert_complete(follower, shop)
+
+
 def test_the_first_server_goes_down_and_returns(shop, follower, tunnel):
     laptop, server = shop.laptop, shop["server1"]
     laptop.must("RELEASE=1.1 nodeagent deploy demo stack.yaml more.yaml")
@@ -280,7 +292,7 @@ def test_the_first_server_goes_down_and_returns(shop, follower, tunnel):
     wait_until(lambda: laptop.type("nodeagent ps demo").endswith("exit 0"), TIMEOUT_S, "a leader")
     said = laptop.type("timeout 120 nodeagent logs demo web --lines 1")
     assert re.search(r"no log from server1: .*server2.*exit 6$", said, re.DOTALL), said
-    follower.wait_for("no log from server1", "err")
+    follower.wait_for("(?s)(no log from server1.*){2}", "err")  # the first was for the cut session
     wait_until(lambda: service(shop, "web")["state"] == "failing", TIMEOUT_S, "ps", pause_s=3)
     assert re.search(r"shop_web +failing +2/3", laptop.must("nodeagent ps demo shop"))
     other = Background.start(laptop, "other", "nodeagent tunnel demo db 5432 --local 25432")
@@ -292,7 +304,6 @@ def test_the_first_server_goes_down_and_returns(shop, follower, tunnel):
     cluster.wait_ready([server])
     wait_until_up(shop, "web")
     assert_complete(follower, shop)
-    print(follower.read("err"), tunnel.read("err"))
     follower.interrupt()
     tunnel.interrupt()
     wait_for_no_script(shop)

@@ -10,10 +10,11 @@ from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.scenarios.volumes import CREATE
 
 SERVICES = 200
-ROUNDS = 7
+ROUNDS = 10  # the first is not counted: it unpacks the program
 COMMANDS = {
     "docker": "ssh -o StrictHostKeyChecking=accept-new root@192.0.2.11 docker service ls",
-    "ours": "nodeagent ps demo",
+    # As on a user's computer, Python keeps the modules that it has compiled.
+    "ours": "env -u PYTHONDONTWRITEBYTECODE SHIV_ROOT=$PWD/shiv nodeagent ps demo",
 }
 
 
@@ -39,8 +40,8 @@ def test_two_hundred_services_beside_dockers_list(owner):
                 laptop.must(f"{command} >listed")
                 seconds[name].append(time.monotonic() - began)
                 assert (laptop.home / "listed").read_text().count("many_") == SERVICES
-        docker, ours = (statistics.median(seconds[name]) for name in COMMANDS)
+        docker, ours = (statistics.median(seconds[name][1:]) for name in COMMANDS)
         print(f"medians: Docker {docker:.2f} s, ours {ours:.2f} s, {ours - docker:+.2f} s")
-        laptop.must("time nodeagent logs demo many")
+        laptop.must("nodeagent logs demo many")
     finally:
         server.sh("docker stack rm many", timeout_s=600)
