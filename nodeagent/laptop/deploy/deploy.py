@@ -182,15 +182,15 @@ class Deployment:
         return plan
 
     def _refuse_other_name(self, swarm: SwarmListing) -> None:
-        """Under another name, the stack would start with empty volumes."""
+        """Under another name, the stack would start with empty volumes, or replace another."""
         name, former = self._stack.name, self.request.former_name
         stacks = {service.stack for service in swarm.services}
-        if former and former in stacks and name not in stacks:
+        if former and former in stacks:
             command = shlex.join(self.request.command)
             raise RefusedError(
                 f"COMPOSE_PROJECT_NAME names the stack {name}, but these files may be those of the "
                 f"running stack {former}.\nTo update that stack:\n  {command} --name {former}\n"
-                f"To create another stack, with its own volumes:\n  {command} --name {name}"
+                f"To deploy the stack {name} instead:\n  {command} --name {name}"
             )
 
     def _print(self, plan: Plan) -> None:

@@ -34,6 +34,7 @@ from nodeagent.shared.volumes.mounts import SharedStorage
 # `docker service logs` can hang if a node is down.
 LOG_SCRIPT = 'timeout 10 docker service logs --raw --tail 10 -- "$1" 2>&1'
 VOLUMES_SCRIPT = script_for(on_node.volumes_and_containers)
+MAX_LOG_LINE = 1000  # more than is printed; searching a long line for secrets can take minutes
 SEND_TIMEOUT_S = 900.0
 
 NodeVolumes = dict[str, Sequence[JsonObject]]  # the entries of `GET /volumes`, by the node's name
@@ -157,7 +158,8 @@ class DeployTarget:
         with contextlib.suppress(HostError):
             shell = self.cluster.shell
             log = shell.call(self.server.ssh, LOG_SCRIPT, task_id, timeout_s=COMMAND_TIMEOUT_S)
-            return redact(log.output).splitlines()
+            lines = [line[:MAX_LOG_LINE] for line in log.output.splitlines()]
+            return redact("\n".join(lines)).splitlines()
         return []
 
     def run(self, script: str) -> None:

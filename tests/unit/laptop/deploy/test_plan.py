@@ -287,6 +287,8 @@ def test_a_field_that_the_engine_would_drop_gets_a_warning_and_is_no_change(swar
 def test_a_stack_is_not_renamed_by_a_variable_that_0_5_0_ignored(swarm):
     swarm.deploy(web())
     assert "demo f --name shop\n" in refusal(swarm, web(), name="store", former_name="shop")
+    swarm.deploy(web(), name="store")
+    assert "demo f --name store" in refusal(swarm, web(), name="store", former_name="shop")
 
 
 def test_a_service_of_an_inactive_profile_is_not_pruned(swarm):
