@@ -51,7 +51,8 @@ def test_a_credential_helper_is_asked_and_no_secret_is_in_a_file_or_a_command_li
     site.configure_docker({"credHelpers": {registry.ENDPOINT: "lab"}})
     image = f"{registry.ENDPOINT}/helped:1"  # no node has it, so they need the login
     registry.push(site.owner.lab, images.box_archive(), image)
-    secrets = {"login": password, "secret": "canary-of-a-secret", "variable": "canary-of-a-value"}
+    secrets = {"secret": "the-canary-of-a-secret", "variable": "the-canary-of-a-value"}
+    secrets["login"] = f'"password":"{password}"'  # as it is sent, in base64
     (home / ".env").write_text(f"WORD={secrets['secret']}\nVALUE={secrets['variable']}\n")
     web = service(f"image: '{image}', secrets: [word], environment: [VALUE]")
     site.write("helped", {"web": web}, "secrets: {word: {environment: WORD}}")
@@ -71,6 +72,7 @@ def test_a_credential_helper_is_asked_and_no_secret_is_in_a_file_or_a_command_li
     wanted = {name: value.encode() for name, value in secrets.items()}
     assert any(secrets["variable"] in call for call in calls), "the trace has the request"
     assert secret_searches.search(wanted, home / "seen") == {}
+    assert [file for file in (home / "seen").iterdir() if password in file.read_text()] == []
 
 
 # -- Refusals. Each file also has an ordinary change, which must not be applied.
