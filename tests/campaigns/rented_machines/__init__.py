@@ -1,0 +1,1 @@
+"""Machines as providers rent them out: their networks, firewalls, Pythons and architectures."""
