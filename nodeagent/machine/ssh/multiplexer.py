@@ -226,7 +226,7 @@ class _Container:
         with open(f"{self._process}/ns/net", "rb") as namespace:
             self._namespace = os.fstat(namespace.fileno()).st_ino
             if self._namespace != os.stat("/proc/self/ns/net").st_ino:
-                import ctypes  # os.setns needs Python 3.12
+                import ctypes  # `os` has this call only from Python 3.12 on
 
                 if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
                     raise OSError(f"cannot enter its network: {os.strerror(ctypes.get_errno())}")
