@@ -575,9 +575,10 @@ class _Server(BaseHTTPRequestHandler):
             self.send_response(302)
             self.send_header("Location", "/file")
             body = b""
-        elif self.path in ("/file", "/truncated", "/large", "/labelled"):
+        elif self.path in ("/file", "/truncated", "/large", "/labelled", "/compressing"):
             self.send_response(200)
-            if self.path == "/labelled":
+            accepts_gzip = "gzip" in self.headers.get("Accept-Encoding", "")
+            if self.path == "/labelled" or (self.path == "/compressing" and accepts_gzip):
                 self.send_header("Content-Encoding", "gzip")
                 body = PACKED
             body *= 20 if self.path == "/large" else 1
@@ -673,6 +674,13 @@ def test_an_archive_is_kept_as_it_was_sent(http: str, tmp_path: Path) -> None:
     digest = hashlib.sha256(PACKED).hexdigest()
     WebFetcher().fetch(f"{http}/labelled", tmp_path / "it", digest, ignore)
     assert (tmp_path / "it").read_bytes() == PACKED
+
+
+@pytest.mark.lab
+@needs_root
+def test_a_file_is_fetched_from_a_server_that_compresses(http: str, tmp_path: Path) -> None:
+    WebFetcher().fetch(f"{http}/compressing", tmp_path / "it", SHA256, ignore)
+    assert (tmp_path / "it").read_bytes() == CONTENT.encode()
 
 
 @pytest.mark.lab

@@ -25,7 +25,12 @@ import urllib3
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.network.http_download import CA_FILE, CONNECT_TIMEOUT_S, READ_TIMEOUT_S
+from nodeagent.machine.network.http_download import (
+    CA_FILE,
+    CONNECT_TIMEOUT_S,
+    READ_TIMEOUT_S,
+    UNCOMPRESSED,
+)
 from nodeagent.machine.network.http_errors import raise_for_status
 from nodeagent.machine.network.http_session import innermost_error
 from nodeagent.machine.process.subprocesses import run
@@ -86,31 +91,37 @@ class Repository:
 
     def manifest(self) -> JsonObject:
         """Return the image's manifest for this machine's architecture."""
-        accept = {"Accept": ", ".join((*_MANIFEST_TYPES, *_INDEX_TYPES))}
-        manifest = self._get(f"manifests/{self._reference}", accept).json()
+        manifest = self._get_manifest(self._reference)
         if "manifests" in manifest:
             architecture = _ARCHITECTURES.get(os.uname().machine, os.uname().machine)
             for entry in manifest["manifests"]:
                 platform = entry.get("platform") or {}
                 if (platform.get("os"), platform.get("architecture")) == ("linux", architecture):
-                    manifest = self._get(f"manifests/{entry['digest']}", accept).json()
+                    manifest = self._get_manifest(entry["digest"])
                     break
             else:
                 raise ValueError(f"it is not available for {architecture}")
         if "layers" not in manifest:
             raise ValueError("its manifest uses an unsupported format from before 2016")
-        return dict(manifest)
+        return manifest
 
     @contextlib.contextmanager
     def blob(self, digest: str, alive: Callable[[], None]) -> Iterator[_HashingReader]:
         """Yield a blob, which must be read to its end; raises ValueError if its digest differs."""
-        with self._get(f"blobs/{digest}") as response:
+        with self._get(f"blobs/{digest}", UNCOMPRESSED) as response:
             content = _HashingReader(response.raw, alive)
             yield content
-            if content.digest.hexdigest() != sha256_hex(digest):
-                raise ValueError(f"what came for {digest} is something else")
+            _verify_digest(digest, content.digest.hexdigest())
 
-    def _get(self, path: str, headers: Mapping[str, str] | None = None) -> requests.Response:
+    def _get_manifest(self, reference: str) -> JsonObject:
+        """Return the manifest or index with this tag or digest. A digest is verified."""
+        accept = {"Accept": ", ".join((*_MANIFEST_TYPES, *_INDEX_TYPES))}
+        response = self._get(f"manifests/{reference}", accept)
+        if ":" in reference:  # a tag contains no colon
+            _verify_digest(reference, hashlib.sha256(response.content).hexdigest())
+        return dict(response.json())
+
+    def _get(self, path: str, headers: Mapping[str, str]) -> requests.Response:
         """GET a path in the repository, and log in if the registry requires it."""
 
         def send() -> requests.Response:
@@ -224,6 +235,12 @@ def _proxy_variables() -> Mapping[str, str]:
             name: value for name, value in variables.items() if name.lower() in _PROXY_VARIABLES
         }
     return {}
+
+
+def _verify_digest(digest: str, received_sha256: str) -> None:
+    """Raise ValueError if the content that was requested by this digest has a different one."""
+    if received_sha256 != sha256_hex(digest):
+        raise ValueError(f"what came for {digest} is something else")
 
 
 def sha256_hex(digest: str) -> str:

@@ -25,6 +25,8 @@ CONNECT_TIMEOUT_S = 5
 READ_TIMEOUT_S = 20  # without a single byte
 # All downloads use one temporary name, so that killed ones cannot pile up and fill the disk.
 TEMPORARY_NAME = "download"
+# Downloads are stored without decoding, so a server or a proxy must not compress them on the way.
+UNCOMPRESSED = {"Accept-Encoding": "identity"}
 CA_FILE = Path("/etc/ssl/certs/ca-certificates.crt")  # of Debian's package ca-certificates
 MAX_ANSWER_BYTES = 100  # of the response in `call_secret_url`
 CHUNK_BYTES = 1 << 16  # small, so that a slow link fills one well within the watchdog's 60 s
@@ -95,7 +97,9 @@ def _get(url: str) -> requests.Response:
     # Use the system's CAs, as other programs do: the user may have added their own.
     authorities = str(CA_FILE) if CA_FILE.exists() else True
     timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
-    return requests.get(url, stream=True, timeout=timeouts, verify=authorities)
+    return requests.get(
+        url, headers=UNCOMPRESSED, stream=True, timeout=timeouts, verify=authorities
+    )
 
 
 def _read_chunks(location: str) -> Iterator[bytes]:

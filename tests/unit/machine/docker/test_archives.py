@@ -11,6 +11,7 @@ import gzip
 import hashlib
 import io
 import json
+import os
 import socket
 import tarfile
 from collections.abc import Iterator, Mapping
@@ -64,6 +65,8 @@ class Registry(ThreadingHTTPServer):
         self.endpoint = f"127.0.0.1:{self.server_port}"
         self.credentials = ""  # NAME:PASSWORD; "" for anybody
         self.blobs = dict(BLOBS)
+        self.manifests = {"1.22": json.dumps(MANIFEST).encode()}  # by tag or digest
+        self.compresses = False  # if the client accepts gzip, as some proxies do
         self.scopes: list[str] = []  # for which tokens were requested
 
 
@@ -84,11 +87,15 @@ class RegistryHandler(BaseHTTPRequestHandler):
             scope = "repository:hashicorp/consul:pull"
             challenge = f'Bearer realm="{realm}",service="registry",scope="{scope}"'
             self.answer(401, b"{}", {"WWW-Authenticate": challenge})
-        elif path.path.endswith("/manifests/1.22"):
-            self.answer(200, json.dumps(MANIFEST).encode())
         else:
-            content = self.server.blobs.get(path.path.rpartition("/")[2])
-            self.answer(404 if content is None else 200, content or b"{}")
+            stored = self.server.manifests if "/manifests/" in path.path else self.server.blobs
+            content = stored.get(path.path.rpartition("/")[2])
+            if content is None:
+                self.answer(404, b"{}")
+            elif self.server.compresses and "gzip" in self.headers.get("Accept-Encoding", ""):
+                self.answer(200, gzip.compress(content), {"Content-Encoding": "gzip"})
+            else:
+                self.answer(200, content)
 
     def answer(self, status: int, content: bytes, headers: Mapping[str, str] | None = None) -> None:
         self.send_response(status)
@@ -138,6 +145,41 @@ def test_a_download_that_differs_from_the_manifest_is_not_kept(
             f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore
         )
     assert list(tmp_path.iterdir()) == []
+
+
+def test_an_image_is_pulled_through_a_proxy_that_compresses(
+    registry: Registry, tmp_path: Path
+) -> None:
+    registry.compresses = True
+    image, archive = f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar"
+    ImageArchives().pull(image, archive, ignore)
+    ImageArchives().unpack_program(archive, image, tmp_path / "consul")
+    assert (tmp_path / "consul").read_bytes() == PROGRAM
+
+
+@pytest.mark.parametrize("replaced", ["index", "manifest"])
+def test_a_reference_with_a_digest_accepts_no_other_image(
+    replaced: str, registry: Registry, tmp_path: Path
+) -> None:
+    manifest = registry.manifests["1.22"]
+    architecture = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
+    entry = {"digest": digest(manifest), "platform": {"os": "linux", "architecture": architecture}}
+    index = json.dumps({"schemaVersion": 2, "manifests": [entry]}).encode()
+    older = json.dumps(
+        {**MANIFEST, "layers": [{"digest": digest(LAYERS[0]), "size": len(LAYERS[0])}]}
+    )
+    registry.manifests = {"1.22": older.encode(), digest(index): index, digest(manifest): manifest}
+    image = f"{registry.endpoint}/hashicorp/consul:1.22@{digest(index)}"
+    archive = tmp_path / "consul.tar"
+    ImageArchives().pull(image, archive, ignore)
+    ImageArchives().unpack_program(archive, image, tmp_path / "consul")
+    assert (tmp_path / "consul").read_bytes() == PROGRAM, "although the tag has moved"
+
+    wanted = digest(index if replaced == "index" else manifest)
+    registry.manifests[wanted] = older.encode()
+    with pytest.raises(HostError, match=f"{wanted} is something else"):
+        ImageArchives().pull(image, tmp_path / "other.tar", ignore)
+    assert not (tmp_path / "other.tar").exists()
 
 
 @pytest.mark.parametrize(
