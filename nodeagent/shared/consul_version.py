@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from nodeagent.core.quantities import version_numbers
 from nodeagent.spec.keys import Consul
 
 Version = tuple[int, int]  # major and minor: all patch releases of a minor version are compatible
@@ -11,6 +12,16 @@ Version = tuple[int, int]  # major and minor: all patch releases of a minor vers
 # From this version on, Consul answers NXDOMAIN to reverse lookups (in-addr.arpa) of addresses that
 # it does not know. If it has recursors, it queries them first.
 ANSWERS_REVERSE_LOOKUPS: Version = (1, 17)
+
+RAFT_FLAW = "a worker's root can write to the servers' log (CVE-2021-37219)"
+# With the down_policy `extend-cache`, a token that is not cached gets all rights. The policy `deny`
+# would avoid that, but no name would resolve while the servers are down.
+TOKEN_FLAW = "it accepts any token while the servers are down (consul#11136)"
+# The patch releases that fix each flaw, from Consul's changelog. The worst flaw comes first.
+_FIRST_FIXED = {
+    RAFT_FLAW: {(1, 8): 15, (1, 9): 9, (1, 10): 2},
+    TOKEN_FLAW: {(1, 8): 17, (1, 9): 11, (1, 10): 4},
+}
 
 
 def parse(text: str) -> Version | None:
@@ -52,6 +63,20 @@ def is_at_least(running: str, version: Version) -> bool:
     """Whether the running version is this one or newer; False if it cannot be parsed."""
     own = parse(running)
     return own is not None and own >= version
+
+
+def security_flaws(version: str) -> list[str]:
+    """Return the known flaws that break the access control of this version, the worst first."""
+    major, minor, patch = version_numbers(f"{version}.0.0")[:3]
+    flaws = []
+    for flaw, first_fixed in _FIRST_FIXED.items():
+        if (major, minor) in first_fixed:
+            is_affected = patch < first_fixed[major, minor]
+        else:
+            is_affected = (major, minor) < min(first_fixed)
+        if is_affected:
+            flaws.append(flaw)
+    return flaws
 
 
 def is_upgrade(consul: Consul, running: str) -> bool:

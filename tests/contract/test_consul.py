@@ -61,6 +61,7 @@ from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
+from nodeagent.shared import consul_version
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -1364,6 +1365,38 @@ def test_without_a_quorum_consul_reports_an_error(lonely: ConsulNode) -> None:
             if IS_NEW:  # which looks for a leader for longer than we wait
                 answers.append("no answer within")
             assert any(answer in error.cause for answer in answers), (name, error.cause)
+
+
+@pytest.mark.lab
+@needs_root
+def test_only_an_old_consul_accepts_any_token_while_the_servers_are_down(tmp_path: Path) -> None:
+    server = ConsulNode(images.consul_binary(), tmp_path / "server", 2, expect=1, dns=-1)
+    worker = ConsulNode(images.consul_binary(), tmp_path / "worker", 3, expect=0, dns=-1, own=OWN)
+
+    def status_with_a_made_up_token() -> int:
+        url = f"http://127.0.0.1:{worker.port}/v1/agent/self"
+        return LocalProbes().get(url, {"X-Consul-Token": str(uuid.uuid4())}, CONVERGE_S).status
+
+    def has_left_legacy_mode() -> bool | Waiting:
+        """Before 1.11, an agent starts with the legacy ACL system, which does not have the flaw.
+
+        Only the RPC that it logs for an unknown token shows which system it uses.
+        """
+        log = worker.directory / "log"
+        before = log.read_text().count("method=ACL.GetPolicy")
+        assert status_with_a_made_up_token() == 403
+        return log.read_text().count("method=ACL.GetPolicy") == before or Waiting("legacy")
+
+    with own_network(), contextlib.ExitStack() as workers:
+        with server.running(leader=True):
+            wait_until(lambda: known(server.agent), CONVERGE_S, "the server's token")
+            prepare(server.agent)
+            workers.enter_context(worker.running(leader=False))
+            worker.agent.join(server.address)
+            wait_until(lambda: known(worker.agent), CONVERGE_S, "the worker's token")
+            wait_until(has_left_legacy_mode, 3 * CONVERGE_S, "the worker to use the new ACLs")
+        has_flaw = consul_version.TOKEN_FLAW in consul_version.security_flaws(images.CONSUL_VERSION)
+        assert status_with_a_made_up_token() == (200 if has_flaw else 403)
 
 
 @pytest.mark.parametrize("kind", ["fake", REAL])

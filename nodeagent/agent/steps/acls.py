@@ -47,7 +47,8 @@ NAME_PREFIX = "nodeagent"  # starts the names of our policies and the descriptio
 ENGINE_TOKEN_PREFIX = f"{NAME_PREFIX} engine"
 
 MANAGEMENT_POLICY = "global-management"  # Consul's own policy, which allows everything
-# With fewer rights Consul's DNS answers that there is no such name.
+# With fewer rights Consul's DNS answers that there is no such name. Requests without a token have
+# these rights too, even where Consul has a token for DNS (docs/security.md).
 PUBLIC_READ_RULES = (
     ("node_prefix", "", "read"),
     ("service_prefix", "", "read"),

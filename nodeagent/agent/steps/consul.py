@@ -50,7 +50,7 @@ from nodeagent.agent.steps.consul_config import (
 )
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
-from nodeagent.core.quantities import DAY_S, version_numbers
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.consul import responses
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
 from nodeagent.machine.protocols import Host
@@ -365,17 +365,9 @@ def _await_answer_and_reload(spec: NodeSpec, state: ConsulState) -> Plan:
 
 
 def _vulnerability_warning(spec: NodeSpec, version: str) -> str:
-    """Return a suffix for the summary if this version has CVE-2021-37219; otherwise "".
-
-    No setting works around it (Consul's changelog).
-    """
-    major, minor, patch = version_numbers(f"{version}.0.0")[:3]
-    first_safe_patches = {8: 15, 9: 9, 10: 2}  # of 1.8, 1.9 and 1.10
-    first_safe_patch = first_safe_patches.get(minor, 99)
-    is_newer = (major, minor) > (1, 10)
-    if not spec.is_secured or is_newer or patch >= first_safe_patch:
-        return ""
-    return "; too old: a worker's root can write to the servers' log (CVE-2021-37219)"
+    """Return a suffix for the summary with the worst known flaw of this version; otherwise ""."""
+    flaws = consul_version.security_flaws(version) if spec.is_secured else []
+    return f"; too old: {flaws[0]}" if flaws else ""
 
 
 def _block_on_other_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> Plan:

@@ -72,6 +72,24 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
 
 
 @pytest.mark.parametrize(
+    ("versions", "flaw"),
+    [
+        pytest.param("1.7.14 1.8.7 1.8.14 1.9.8 1.10.1", "(CVE-2021-37219)", id="raft"),
+        pytest.param("1.8.15 1.8.16 1.9.9 1.9.10 1.10.2 1.10.3", "(consul#11136)", id="any-token"),
+        pytest.param("1.8.17 1.9.11 1.10.4 1.11.0 2.0.0", "", id="fixed"),
+    ],
+)
+def test_the_summary_names_the_worst_flaw_of_an_old_consul(versions: str, flaw: str) -> None:
+    assert RIGHT.agent is not None
+    for version in versions.split():
+        state = replace(RIGHT, agent=replace(RIGHT.agent, version=version))
+        [line] = plan_lines(consul.diff(SPEC, state))
+        assert line.startswith(f"done Consul {version} at ")
+        assert ("too old" in line) == bool(flaw), line
+        assert line.endswith(flaw)
+
+
+@pytest.mark.parametrize(
     ("spec", "state", "plan"),
     [
         pytest.param(SPEC, RIGHT, ["done Consul 1.21.0 at 10.10.0.11"], id="all-right"),
