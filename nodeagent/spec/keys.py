@@ -411,8 +411,8 @@ class Kernel:
 
     memory_accounting: bool = spec_key(
         value_types.BOOLEAN,
-        "whether to enable memory and swap accounting for containers. With `false`, the "
-        "kernel's setting is left unchanged",
+        "whether to enable memory and swap accounting for containers, which needs GRUB if it is "
+        "off. With `false`, the kernel's setting is left unchanged",
         True,
     )
     reboot: Literal["once", "never"] = spec_key(

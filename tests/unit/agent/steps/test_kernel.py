@@ -74,6 +74,10 @@ RECORD = ["do write /var/lib/nodeagent/kernel-reboot"]
 REBOOT = ["do reboot this machine: memory accounting is off (cgroup v2), and is on after it"]
 CANNOT = "done memory accounting is off (cgroup v2) and cannot be turned on: "
 CANNOT_V1 = CANNOT.replace("v2", "v1")
+NO_GRUB = (
+    "done memory accounting is off (cgroup v2), and there is no GRUB: "
+    f"add {ACCOUNTING_PARAMETERS} to the kernel's command line"
+)
 NO_SWAP = "done swap accounting is off (cgroup v2) and cannot be turned on: "
 TRIED = f"{CANNOT}still off after the one reboot for it (recorded in {paths.KERNEL_REBOOT})"
 LEFT_TO_YOU = "done memory accounting is off (cgroup v2) until the next reboot, which the spec "
@@ -237,8 +241,14 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 supports it only with cgroup v2"
         pytest.param(
             SPEC,
             replace(GONE, has_grub=False, grub_config=""),
-            [f"{CANNOT}there is no GRUB here to start the kernel with {ACCOUNTING_PARAMETERS}"],
+            [f"{NO_GRUB}, remove cgroup_disable=memory, and reboot"],
             id="no-grub",
+        ),
+        pytest.param(
+            SPEC,
+            replace(GONE, has_grub=False, grub_config="", command_line="ro"),
+            [f"{NO_GRUB}, and reboot"],
+            id="no-grub-and-off-by-default",
         ),
         pytest.param(
             SPEC,
@@ -692,8 +702,28 @@ def test_a_container_is_known_by_its_marker_file(marker: str) -> None:
 def test_a_machine_that_grub_does_not_boot_is_left_alone(missing: Path) -> None:
     droplet = Droplet(debian_13)
     del droplet.files.texts[missing]
-    assert "there is no GRUB here" in droplet.cycle().message
+    assert "there is no GRUB" in droplet.cycle().message
     assert not droplet.files.exists(paths.GRUB_DROP_IN)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param(["/boot/cmdline.txt"], id="raspberry-pi-os-11"),
+        pytest.param(["/boot/firmware/cmdline.txt", "/boot/cmdline.txt"], id="raspberry-pi-os-12"),
+        pytest.param(["/boot/firmware/current/cmdline.txt"], id="ubuntu-26.04"),
+    ],
+)
+def test_a_raspberry_pi_is_not_rebooted_and_is_told_which_file_to_edit(files: list[str]) -> None:
+    """The first of the files is the one that the firmware reads."""
+    pi = Droplet(debian_13)
+    del pi.files.texts[paths.UPDATE_GRUB]
+    boot_files = {Path(file): "root=/dev/mmcblk0p2 rootwait\n" for file in files}
+    pi.files.texts.update(boot_files)
+    advice = f"append {ACCOUNTING_PARAMETERS} to the line in {files[0]}, and reboot"
+    assert pi.converge().message.endswith(advice)
+    assert pi.reboots_asked_in == []
+    assert boot_files.items() <= pi.files.texts.items()
 
 
 # -- the drop-in, as grub-mkconfig reads it
