@@ -58,11 +58,12 @@ resource "digitalocean_firewall" "cluster" {
   name = var.cluster
   tags = [digitalocean_tag.cluster.id]
 
+  # SSH, HTTP, HTTPS and HTTP/3
   dynamic "inbound_rule" {
-    for_each = ["22", "80", "443"]
+    for_each = [["tcp", "22"], ["tcp", "80"], ["tcp", "443"], ["udp", "443"]]
     content {
-      protocol         = "tcp"
-      port_range       = inbound_rule.value
+      protocol         = inbound_rule.value[0]
+      port_range       = inbound_rule.value[1]
       source_addresses = ["0.0.0.0/0"]
     }
   }

@@ -157,13 +157,18 @@ def test_every_example_of_a_list_of_machines_is_valid(example: str, tmp_path: Pa
 
 
 def test_the_firewalls_at_digitalocean_open_the_production_examples_ports() -> None:
-    example = yaml.safe_load((PROJECT / "examples/production/cluster.yaml").read_text("utf-8"))
-    needed = {"22", *map(str, example["ports"]["public"])}
+    example = PROJECT / "examples/production"
+    public = yaml.safe_load((example / "cluster.yaml").read_text("utf-8"))["ports"]["public"]
+    needed = {("tcp", "22"), *(("tcp", str(port)) for port in public)}
+    for service in yaml.safe_load((example / "stack.yaml").read_text("utf-8"))["services"].values():
+        for port in service.get("ports", ()):
+            if port["published"] in public:
+                needed.add((port.get("protocol", "tcp"), str(port["published"])))
     inbound = pages.printed("digitalocean.md", "firewall create").partition("--outbound-rules")[0]
-    assert set(re.findall(r"protocol:tcp,ports:(\w+),address:0\.0\.0\.0/0", inbound)) == needed
+    assert set(re.findall(r"protocol:(\w+),ports:(\w+),address:0\.0\.0\.0/0", inbound)) == needed
     terraform = (PROJECT / "terraform/digitalocean.tf").read_text("utf-8")
-    [public] = re.findall(r'for_each = (\["22".*\])', terraform)
-    assert set(ast.literal_eval(public)) == needed
+    [rules] = re.findall(r'for_each = (\[\["tcp", "22"\].*\])', terraform)
+    assert set(map(tuple, ast.literal_eval(rules))) == needed
 
 
 def test_every_page_is_in_the_sites_navigation() -> None:
