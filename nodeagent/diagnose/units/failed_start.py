@@ -18,6 +18,7 @@ from nodeagent.agent.converge.units import unmask_command
 from nodeagent.agent.features.service_failures.records import excerpt
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.collect import UNITS, UnitProperties
+from nodeagent.diagnose.judge import PROGRESS
 from nodeagent.diagnose.units.facts import (
     CONFLICTS,
     CONTROL_COMMANDS,
@@ -35,6 +36,7 @@ from nodeagent.machine.docker import dockerd
 from nodeagent.shared.findings import Facts, Finding
 from nodeagent.shared.fixes import safe, stops
 
+MAX_RESTARTS = 3  # this many may be a coincidence
 # A socket has these results because its service has failed, and not the other way round.
 _CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
 
@@ -143,7 +145,7 @@ def _required_unit_reason(
     start = (safe(f"systemctl start {name}"),) if kind == "Requisite" else ()
     if load == "masked":
         unmask = safe(unmask_command(name, other.get("UnitFileState")))
-        return Finding(cause="is masked", fix=(unmask, *start))
+        return Finding(cause="is masked", fix=(unmask, *start), is_persistent=True)
     if load == "not-found":
         return Finding(
             cause="does not exist", look=(_show_files_command(unit),), is_persistent=True
@@ -168,7 +170,24 @@ def _required_unit_reason(
     if other.get("SourcePath"):
         source = f"{other.get('SourcePath')}: {other.get('What')} {other.get('Where')}"
         evidence = (source.strip(), *evidence)
-    return replace(reason, cause=f"does not start: {reason.cause}", evidence=evidence, fix=fix)
+    return replace(
+        reason,
+        cause=f"does not start: {reason.cause}",
+        evidence=evidence,
+        fix=fix,
+        is_persistent=reason.is_persistent or is_failing(facts, other),
+    )
+
+
+def is_failing(facts: Facts, unit: InspectedUnit) -> bool:
+    """Whether systemd has given up on a unit that is down, or has restarted it again and again.
+
+    That does not count while apt installs the Engine, whose units exist before their group does.
+    """
+    if facts.known_object(PROGRESS).get("is_installing"):
+        return False
+    has_given_up = unit.get("ActiveState") == "failed" and not unit.get("Job")
+    return has_given_up or int(unit.get("NRestarts") or 0) > MAX_RESTARTS
 
 
 def _cycle_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:

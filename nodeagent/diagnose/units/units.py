@@ -18,9 +18,10 @@ from nodeagent.diagnose.consul.facts import CONSUL_FILES, exit_reason
 from nodeagent.diagnose.engine.daemon import PING, socket_is_directory_finding
 from nodeagent.diagnose.engine.data_root import DATA_ROOT
 from nodeagent.diagnose.judge import PROGRESS
-from nodeagent.diagnose.steps import AGENT, layers_to_repair, wake_agent_command
+from nodeagent.diagnose.steps import AGENT, is_step_pending, layers_to_repair, wake_agent_command
 from nodeagent.diagnose.units.facts import PROCESS_STATES, RECENT_CHANGE_S
 from nodeagent.diagnose.units.failed_start import (
+    MAX_RESTARTS,
     InspectedUnit,
     as_evidence,
     control_settings,
@@ -28,6 +29,7 @@ from nodeagent.diagnose.units.failed_start import (
     exit_reason_of,
     find_unit,
     has_hit_start_limit,
+    is_failing,
     last_run,
     program_lines,
     start_reason,
@@ -193,7 +195,6 @@ def _check_daemon_reload(facts: Facts) -> Iterator[Finding]:
 # -- Why a unit is down
 
 MAX_LENGTH_WITH_PATHS = 160  # of a cause; a longer one names files without UNIT_DIRECTORY
-MAX_RESTARTS = 3
 # After this many restarts a unit is not coming up. At boot, Consul is restarted every second until
 # the agent has written its configuration.
 PERSISTENT_RESTARTS = 20
@@ -404,7 +405,16 @@ def _exited_unit_finding(facts: Facts, unit: InspectedUnit, name: str) -> Findin
             look=(f"journalctl -b -n 50 -u {unit.name}",),
         )
     finding = finding or _program_finding(facts, unit, f"{name} does not run")
+    if _is_beyond_the_agent(facts, unit):
+        return replace(finding, is_persistent=True)
     return _persistent_if_endless(finding, unit)
+
+
+def _is_beyond_the_agent(facts: Facts, unit: InspectedUnit) -> bool:
+    """Whether the Engine or containerd fails, and the agent has no options to roll back."""
+    if unit.name == paths.ENGINE_UNIT:
+        return is_failing(facts, unit) and not is_step_pending(facts, "engine")
+    return unit.name == paths.CONTAINERD_UNIT and is_failing(facts, unit)
 
 
 def _stopped_finding(unit: InspectedUnit, name: str) -> Finding:
