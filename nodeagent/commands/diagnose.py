@@ -454,6 +454,8 @@ def _diagnose_node(
     for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
         try:
             answer = diagnose.diagnose_node(cluster, machine, options=options)
+            if arguments.service:
+                answer = diagnose.with_service_notes(cluster, machine, answer, arguments.service)
         except HostError as error:
             answer = error
             wait.is_over("incomplete", str(error), None)

@@ -22,11 +22,11 @@ from nodeagent.diagnose.engine import facts as engine_facts
 from nodeagent.diagnose.host import clock, databases, disks, identity, kernel, memory, packages
 from nodeagent.diagnose.limits import limits
 from nodeagent.diagnose.network import address, dns, firewall, peers, ports, routes, rules
-from nodeagent.diagnose.services import connections, tasks
+from nodeagent.diagnose.services import connections, spread, tasks
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
 from nodeagent.diagnose.units import facts as units_facts
 from nodeagent.diagnose.units import units
-from nodeagent.diagnose.use import aside, images, listeners, logs, names, start
+from nodeagent.diagnose.use import aside, images, listeners, logs, mounts, names, start
 from nodeagent.diagnose.use import containers as use_containers
 from nodeagent.diagnose.use import disks as use_disks
 from nodeagent.diagnose.use import packages as use_packages
@@ -50,6 +50,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     limits.NODE_LIMITS,
     limits.CONTAINER_LIMITS,
     limits.CONTAINER_SPACES,
+    limits.ZOMBIES,
     packages.PACKAGES,
     databases.DATABASES,
     address.INTERFACES,
@@ -111,8 +112,10 @@ SOURCES: tuple[FactSource[Any], ...] = (
     use_ports.FROM_OUTSIDE,
     logs.LOG_LISTENERS,
     logs.DEFAULT_LOG_ERROR,
+    logs.STALLED_LOGS,
     use_disks.DISKS,
-    use_disks.OTHER_DISKS,
+    mounts.STALE_MOUNTS,
+    mounts.HIDDEN_FILES,
     use_packages.PACKAGE_SOURCES,
     use_packages.UPDATE_ERROR,
     names.CLUSTER_NAMES,
@@ -123,6 +126,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     use_containers.LINGERING,
     aside.OUT_OF_SERVICE,
     *tasks.SOURCES,
+    spread.UNSPREAD,
     *connections.SOURCES,
 )
 
@@ -220,6 +224,7 @@ CHECKS: tuple[Check, ...] = (
     *logs.CHECKS,
     *use_containers.CHECKS,
     *tasks.CHECKS,
+    *spread.CHECKS,
     *use_ports.CHECKS,
     *use_packages.CHECKS,
     *aside.CHECKS,

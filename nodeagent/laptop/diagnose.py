@@ -63,6 +63,7 @@ from nodeagent.shared.reports.diagnose_report import (
     awaited,
     count_noun,
     finding_lines,
+    first_of_each_check,
     judge_service,
     select_results,
 )
@@ -155,8 +156,8 @@ def with_servers_advice(
 ) -> ClusterReports:
     """Run `diagnose` for a service or stack on a server, if that can add to the reports.
 
-    The server passes on the workers' fixes that it can verify, and asks the node of a peer service
-    what is listening there.
+    The server passes on the workers' fixes that it can verify, asks the node of a peer service
+    what is listening there, and has more notes.
     """
     answers, server = reports.answers, reports.manager
     if server is None:
@@ -167,12 +168,30 @@ def with_servers_advice(
         each.finding for each in results if each.finding and each.finding.service in own.names
     ]
     is_left_out = own.outcome != "fail" and any(LEFT_OUT in each.evidence for each in findings)
-    if not is_left_out and not any(each.peer for each in findings):
+    if is_left_out or any(each.peer for each in findings):
+        with contextlib.suppress(HostError):
+            report = diagnose_node(cluster, server, options=(word,))
+            return replace(reports, by_machine=reports.by_machine | {server: report})
         return reports
-    with contextlib.suppress(HostError):
-        report = diagnose_node(cluster, server, options=(word,))
-        return replace(reports, by_machine=reports.by_machine | {server: report})
-    return reports
+    report = with_service_notes(cluster, server, answers[server], word)
+    return replace(reports, by_machine=reports.by_machine | {server: report})
+
+
+def with_service_notes(
+    cluster: RemoteCluster, machine: Target, report: NodeReport, word: str
+) -> NodeReport:
+    """Add the notes that a node makes only when it is asked about a service or stack that works."""
+    if report.about(word).outcome not in ("ok", "warn"):
+        return report
+    try:
+        answer = diagnose_node(cluster, machine, options=(word,))
+    except HostError:  # as from a release whose `diagnose` takes no service
+        return report
+    known = {(row["id"], row["cause"]) for row in report.data["checks"]}
+    notes = [row for row in answer.data["checks"] if row["status"] == "info"]
+    new_notes = [row for row in notes if (row["id"], row["cause"]) not in known]
+    rows = [*report.data["checks"], *new_notes]
+    return _parse_report(report.data | {"checks": rows})
 
 
 def without_waiting(reports: ClusterReports) -> ClusterReports:
@@ -689,14 +708,17 @@ def as_text(
     notes = [finding for finding in verdict.findings if finding.status == "info"]
     faults = [finding for finding in verdict.findings if finding.status != "info"]
     shown_faults = faults if is_all else faults[:MAX_SHOWN]
+    if not is_all and verdict.service is None:
+        notes = first_of_each_check(notes, lambda each: each.check)
+    left_out = len(verdict.findings) - len(shown_faults) - len(notes)
 
     lines = terminal.wrap_heading(headline(verdict, max_names), verdict.outcome, "  ")
     for finding in (*shown_faults, *notes):
         is_in_headline = finding is verdict.root_cause and verdict.outcome != "incomplete"
         lines += _finding_lines(finding, terminal, max_names, has_heading=not is_in_headline)
         lines += _effect_lines(finding.effects, terminal, max_names, is_all=is_all)
-    if len(faults) > len(shown_faults):
-        lines += ["", *terminal.wrap(f"{len(faults) - MAX_SHOWN} more: {command} --all", "  ")]
+    if left_out:
+        lines += ["", *terminal.wrap(f"{left_out} more: {command} --all", "  ")]
     lines.append("")
     for line in _node_lists(verdict, faults):
         lines += terminal.wrap(line, "  ")

@@ -133,6 +133,18 @@ def test_a_route_that_prohibits_is_no_lack_of_rights() -> None:
             LocalProbes().get("http://192.0.2.1/")
 
 
+def test_the_bytes_in_a_pipe_are_counted_and_stay_there(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    with open(reader, "rb", 0) as out, open(writer, "wb", 0) as into:
+        into.write(b"hello")
+        assert LocalProbes().unread_bytes(f"/proc/self/fd/{writer}") == 5
+        assert out.read(9) == b"hello"
+    with open(tmp_path / "file", "w+b", 0) as file:
+        file.write(b"hello")
+        assert LocalProbes().unread_bytes(f"/proc/self/fd/{file.fileno()}") == 0
+    assert LocalProbes().unread_bytes("/proc/self/fd/999999") == 0
+
+
 def test_a_link_says_where_it_leads(tmp_path: Path) -> None:
     (tmp_path / "target").write_text("")
     os.symlink(tmp_path / "target", tmp_path / "link")

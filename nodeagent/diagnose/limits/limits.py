@@ -15,10 +15,12 @@ import posixpath
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields, replace
 from shlex import quote
+from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import format_size
+from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.host.disks import BROKEN_WITHOUT_DISK
@@ -36,8 +38,10 @@ from nodeagent.diagnose.limits.counters import (
     find_number,
     has_failed,
     is_near,
+    read,
     read_errors,
 )
+from nodeagent.diagnose.services.failures import update_command
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
@@ -69,6 +73,17 @@ COUNTERS_IN_SETTINGS = (
     ("files", "files", "files_max"),
     ("threads", "tasks", "threads_max"),
 )
+MANY_ZOMBIES = 100
+
+
+class Zombies(TypedDict):
+    """The processes of a container that have exited, and that nobody has waited for."""
+
+    container: str
+    service: str
+    count: int
+    parent: str  # the program that has most of them
+    is_parent_first: bool  # it is the container's first process, which inherits all orphans
 
 
 def _check_node_limits(facts: Facts) -> Iterator[Finding]:
@@ -85,7 +100,36 @@ def _check_node_limits(facts: Facts) -> Iterator[Finding]:
 def _check_container_limits(facts: Facts) -> Iterator[Finding]:
     """A volume that does not answer is left to the check use.disks."""
     entries = facts.if_collected(CONTAINER_LIMITS, [])
-    yield from _findings(_load([*entries, *(facts.known(CONTAINER_SPACES) or ())]))
+    usages = _load([*entries, *(facts.known(CONTAINER_SPACES) or ())])
+    yield from _findings(usages)
+    reported = {usage.service or usage.container for usage in usages if usage.has_zombies}
+    for zombies in sorted(facts.known(ZOMBIES) or (), key=lambda each: -each["count"]):
+        owner = zombies["service"] or zombies["container"]
+        if owner not in reported:
+            reported.add(owner)
+            yield _zombie_finding(zombies)
+
+
+def _zombie_finding(zombies: Zombies) -> Finding:
+    """An init reaps only orphans, so it does not help if their parent is still running."""
+    service, parent = zombies["service"], zombies["parent"]
+    title = f"service {service}" if service else f"container {zombies['container']}"
+    evidence = ["each takes a process id, until the container can start no more processes"]
+    fix: Fixes = ()
+    if not zombies["is_parent_first"]:
+        evidence.append(f"that is a bug in {parent}: a restart removes them for a while")
+    elif service:
+        fix = (update_command(service, "--init"),)
+        evidence.append("an init reaps orphans, as of health checks: add `init: true` to its file")
+    else:
+        evidence.append("an init reaps orphans, as of health checks: create it again with --init")
+    return Finding(
+        cause=f"{title} has {zombies['count']} zombie processes, which {parent} does not wait for",
+        evidence=tuple(evidence),
+        fix=fix,
+        service=service,
+        severity="warn" if zombies["count"] >= MANY_ZOMBIES else "info",
+    )
 
 
 def _load(entries: Iterable[JsonObject]) -> list[Usage]:
@@ -353,6 +397,24 @@ def _container_spaces(context: Context) -> list[JsonObject]:
     return usages
 
 
+def _find_zombies(context: Context) -> list[Zombies]:
+    found = []
+    for program in context.cached(_running_containers):
+        count, by_parent = measurements.count_zombies(context, program)
+        if count:
+            parent = max(by_parent, key=by_parent.__getitem__)
+            zombies = Zombies(
+                container=program.owner.container,
+                service=program.owner.service,
+                count=count,
+                parent=safe_line(read(context, f"/proc/{parent}/comm").strip()),
+                is_parent_first=parent == program.pid,
+            )
+            found.append(zombies)
+    return found
+
+
+ZOMBIES = FactSource("limits.zombies", _find_zombies)
 NODE_LIMITS = FactSource("limits.node", _node_usages)
 CONTAINER_LIMITS = FactSource("limits.containers", _container_usages)
 CONTAINER_SPACES = FactSource("limits.volumes", _container_spaces)

@@ -267,6 +267,7 @@ def _maps_of_ended_containers(context: Context) -> Iterator[Usage]:
 CGROUPS = "/sys/fs/cgroup"
 UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes a number near 2**63 for no limit
 MAX_PROCESSES = 64  # of one container, whose open files are counted
+MIN_ZOMBIES = 20  # of one container; fewer may be about to be reaped
 LOW_FILE_LIMIT = 4096  # above it, only the first process is examined until there is an error
 STALLED_PERCENT = 10  # of the last 10 s, in which all its tasks waited for memory
 
@@ -381,6 +382,37 @@ def _tasks(context: Context, cgroup: Cgroup, program: Program | None) -> Iterato
         refused_s_ago=refused_s_ago,
         refusal=f"pids.events: {refusals} refused" if refusals else "",
     )
+
+
+def count_zombies(context: Context, program: Program) -> tuple[int, dict[int, int]]:
+    """Return how many zombies a container has, and how many were found of each parent's pid.
+
+    A zombie counts in pids.current, but is not in its cgroup's list of threads. Processes are
+    scanned only if these two differ.
+    """
+    for cgroup in filter(program.owns, program.cgroups):
+        if cgroup.controller != "pids":
+            continue
+        used = counters.read_number(context, f"{cgroup.directory}/pids.current")
+        if used < MIN_ZOMBIES:
+            break
+        threads = f"{cgroup.directory}/{'tasks' if cgroup.is_v1 else 'cgroup.threads'}"
+        zombies = used - len(counters.read(context, threads, counters.MAX_TABLE_BYTES).split())
+        if zombies < MIN_ZOMBIES:
+            break
+        parents = Counter(context.cached(_parents_of_zombies).values())
+        own = {pid: parents[pid] for pid in _members(context, cgroup) if parents[pid]}
+        if sum(own.values()) >= MIN_ZOMBIES:  # the difference may be the tasks of child cgroups
+            return zombies, own
+    return 0, {}
+
+
+def _parents_of_zombies(context: Context) -> dict[int, int]:
+    def parent_if_zombie(pid: int) -> int:
+        fields = counters.read(context, f"/proc/{pid}/stat").rpartition(") ")[2]
+        return counters.find_number(r"\AZ (\d+)", fields)  # proc_pid_stat(5)
+
+    return counters.count_by_process(context, parent_if_zombie)
 
 
 def _memory(context: Context, cgroup: Cgroup, program: Program | None) -> Iterator[Usage]:

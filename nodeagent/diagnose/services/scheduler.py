@@ -254,6 +254,12 @@ def _find_obstacles(
     ]
 
 
+def nodes_with_room(swarm: SwarmListing, service: SwarmService) -> list[SwarmNode]:
+    """Return the nodes on which the scheduler could place one more task of the service."""
+    refusals = _apply_filters(swarm, service, swarm.nodes, lambda _: True)
+    return [node for node in swarm.nodes if not refusals[node.id]]
+
+
 def usable_nodes(swarm: SwarmListing, service: SwarmService) -> list[SwarmNode]:
     """Return the nodes that take tasks and meet the service's constraints."""
     available = [node for node in swarm.nodes if not any(_check_readiness(node))]

@@ -184,7 +184,7 @@ def list_services(context: Context) -> list[SwarmService] | None:
     return None
 
 
-def _read_listing(context: Context) -> SwarmListing:
+def read_listing(context: Context) -> SwarmListing:
     """Return the whole Swarm on a manager; without nodes if it could not be read completely."""
     services = context.cached(list_services) or ()
     all_tasks = [SwarmTask(each) for each in context.cached(list_tasks)]
@@ -195,7 +195,7 @@ def _read_listing(context: Context) -> SwarmListing:
 
 
 def _read_states(context: Context) -> dict[str, ServiceState]:
-    swarm = context.cached(_read_listing)
+    swarm = context.cached(read_listing)
     return states_of(swarm, context.probes.clock()["now"]) if swarm.nodes else {}
 
 
@@ -249,7 +249,7 @@ def _known(
     """A service that has done its work counts as a job: no task of it is to be waited for."""
     states = context.cached(_read_states)
     since = context.probes.clock()["now"] - REPLACED_WITHIN_S
-    replaced = _replaced_tasks(context.cached(_read_listing), since)
+    replaced = _replaced_tasks(context.cached(read_listing), since)
     unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
     # The state of a rollback stays until the next update, but its warning only for an hour.
     warned = {each.service for each in failures if each.severity == "warn"}

@@ -22,8 +22,9 @@ from nodeagent.diagnose.baseline.baseline import (
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.data_root import container_title, data_root, running_containers
 from nodeagent.diagnose.use import packages
+from nodeagent.diagnose.use.mounts import mount_findings
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.proc import mounted_at_boot, parse_mount_table
+from nodeagent.machine.linux.proc import mounted_at_boot
 from nodeagent.machine.probes.protocol import WriteTarget
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 
@@ -118,26 +119,6 @@ def _container_targets(context: Context, container: StoredContainer) -> dict[str
 DISKS = FactSource("try.disks", _probe_disks, is_slow=True)
 
 
-def _find_stale_mounts(context: Context) -> list[dict[str, str]]:
-    """Return the mounts for which a running container and this machine have different devices."""
-    found = []
-    for container in running_containers(context) if context.probes.is_root() else ():
-        process = f"/proc/{container['pid']}"
-        with contextlib.suppress(HostError):  # it has just exited
-            # A target that is not listed is behind a link, which would resolve on this machine.
-            listed = parse_mount_table(context.read_text(f"{process}/mounts"))
-            for target in sorted({each.mount_point for each in listed} & set(container["mounts"])):
-                source = container["mounts"][target]
-                inside, outside = map(context.probes.stat, (f"{process}/root{target}", source))
-                if inside and outside and inside.device != outside.device:
-                    owner = {"title": container_title(container), "service": container["service"]}
-                    found.append({**owner, "target": target, "source": source})
-    return found
-
-
-OTHER_DISKS = FactSource("meant.mounts", _find_stale_mounts, is_slow=True)
-
-
 def _check_disks(facts: Facts) -> Iterator[Finding]:
     """Report disks that are no longer mounted, and paths that can no longer be read or written."""
     for name, error in failed_probes(facts, DISKS).items():
@@ -156,19 +137,7 @@ def _check_disks(facts: Facts) -> Iterator[Finding]:
                 look=(f"du -xh -d2 {path} | sort -h | tail",) if "No space" in error else (),
                 explains=("use.start", "use.ports", "use.packages"),
             )
-    for mount in facts.if_collected(OTHER_DISKS, []):
-        yield failure(
-            cause=f"{mount['title']} has another disk at {mount['target']} than this machine has "
-            f"at {mount['source']}",
-            evidence=(
-                "a disk was mounted or unmounted there after the container had started",
-                "a restart gives it the machine's disk: first save what it has written with "
-                "`docker cp`",
-            ),
-            look=(f"findmnt --target {shlex.quote(mount['source'])}",),
-            service=mount["service"],
-            keywords=mount["source"],
-        )
+    yield from mount_findings(facts)
 
 
 CHECKS = (post_startup_check("use.disks", "use", "disks are mounted and writable", _check_disks),)

@@ -38,6 +38,7 @@ class StoredContainer(TypedDict):
     ports: list[str]  # published, or configured: `ADDRESS:PORT/PROTOCOL`; the address is often ""
     networks: list[str]
     mounts: dict[str, str]  # paths on this machine, by their paths in the container
+    binds: list[str]  # the paths in the container of its bind mounts
     written: list[str]  # the paths in the container of its writable mounts
     logs: list[str]  # the driver, and its address if it has one
     limits: dict[str, str]
@@ -90,6 +91,7 @@ def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContain
         "ports": _published_ports(file, host_config),
         "networks": sorted(json_text.nested_object(file, "NetworkSettings", "Networks")),
         "mounts": {target: mount["Source"] for target, mount in mounts.items()},
+        "binds": [target for target, mount in mounts.items() if mount.get("Type") == "bind"],
         "written": [
             target
             for target, mount in json_text.nested_object(file, "MountPoints").items()

@@ -82,6 +82,18 @@ def parse_sockets(table: str) -> list[Socket]:
     ]
 
 
+def parse_stalled_queues(table: str) -> dict[tuple[int, int], int]:
+    """Return the unsent bytes of each TCP connection whose peer has no room for more.
+
+    The keys are the local port and the peer's. Such a socket runs timer 4, the zero window probe.
+    """
+    rows = re.findall(rf"{_ROW.pattern}([0-9A-F]{{8}}):[0-9A-F]{{8}} 04:", table)
+    return {
+        (int(port, 16), int(peer_port, 16)): int(unsent, 16)
+        for _, port, _, peer_port, _, unsent in rows
+    }
+
+
 def parse_listeners(table: str, protocol: str) -> list[Socket]:
     """Return the sockets on which a container's programs listen."""
     return [

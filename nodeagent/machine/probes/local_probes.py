@@ -130,6 +130,7 @@ class LocalProbes:
                 is_directory=file_modes.S_ISDIR(file.st_mode),
                 link=link,
                 device=file.st_dev,
+                inode=file.st_ino,
             )
         return None
 
@@ -144,6 +145,21 @@ class LocalProbes:
                 is_read_only=bool(file_system.f_flag & os.ST_RDONLY),
             )
         return None
+
+    def unread_bytes(self, path: str) -> int:
+        import fcntl
+        import termios
+
+        with _file_errors("look at", path):
+            if not os.readlink(path).startswith("pipe:"):
+                return 0
+            descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+            try:  # FIONREAD takes nothing out of the pipe: pipe(7)
+                count = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
+            finally:
+                os.close(descriptor)
+            return int.from_bytes(count, sys.byteorder)
+        return 0
 
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         shown_command = " ".join(command[:2])

@@ -38,6 +38,7 @@ class Stat:
     is_directory: bool = False
     link: str = ""  # the link's own text, if the path is one
     device: int = 0  # of its file system
+    inode: int = 0
 
 
 @frozen_dataclass
@@ -152,6 +153,9 @@ class Probes(Protocol):
     def stat(self, path: str) -> Stat | None: ...
     def space(self, path: str) -> Space | None:
         """Describe the file system that contains a path."""
+
+    def unread_bytes(self, path: str) -> int:
+        """Return the bytes that wait in the pipe behind /proc/PID/fd/N; 0 if it is not a pipe."""
 
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Return a program's standard output; raises HostError if it fails or is not installed."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import difflib
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from nodeagent import __version__
 from nodeagent.core.control_characters import one_line, trusted
@@ -30,6 +32,8 @@ from nodeagent.shared.findings import (
 )
 from nodeagent.shared.fixes import RISK_SENTENCES, place_in
 
+Note = TypeVar("Note")
+
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
 OUTCOME_LABELS: Mapping[Outcome, str] = {
     "ok": "OK",
@@ -39,7 +43,7 @@ OUTCOME_LABELS: Mapping[Outcome, str] = {
     "incomplete": "INCOMPLETE",
 }
 # The checks whose notes are shown without --all.
-ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "use.replaced", "swarm.backups")
+ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "use.replaced", "use.spread", "swarm.backups")
 INDENT = " " * 6  # of the lines below a finding's heading
 MIN_REPEATED_LENGTH = 8  # characters; a shorter value may be in the cause by chance
 MAX_SHOWN = 3  # findings that are shown, and skipped checks that are listed, without --all
@@ -159,10 +163,11 @@ def as_text(
     for result in results[:max_shown]:
         has_heading = not _is_in_headline(result, verdict)
         lines += finding_lines(result, terminal, fix_location=fix_location, has_heading=has_heading)
-    for result in verdict.results:
-        if result.status == "info" and result.check.id in ALWAYS_SHOWN_NOTES and not is_all:
-            lines += finding_lines(result, terminal, fix_location=fix_location, has_page=False)
-    left_out = len(results) - max_shown
+    notes = [] if is_all else [each for each in verdict.results if _is_always_shown(each)]
+    shown_notes = first_of_each_check(notes, lambda each: each.check)
+    for result in shown_notes:
+        lines += finding_lines(result, terminal, fix_location=fix_location, has_page=False)
+    left_out = len(results[max_shown:]) + len(notes) - len(shown_notes)
     if left_out > 0:
         lines += ["", f"{left_out} more: {command} --all"]
     checks = count_noun(len(verdict.results), "check")
@@ -176,6 +181,22 @@ def as_text(
         summary += f"; --all lists the effects on {others} of them"
     lines += ["", *terminal.wrap(summary, "  ")]
     return "\n".join(lines) + "\n"
+
+
+def _is_always_shown(result: Result) -> bool:
+    return result.status == "info" and result.check.id in ALWAYS_SHOWN_NOTES
+
+
+def first_of_each_check(notes: Sequence[Note], check_of: Callable[[Note], Check]) -> list[Note]:
+    """Return at most MAX_SHOWN notes of each check, which may have one for every service."""
+    counts: Counter[str] = Counter()
+    shown = []
+    for each in notes:
+        check_id = check_of(each).id
+        counts[check_id] += 1
+        if counts[check_id] <= MAX_SHOWN:
+            shown.append(each)
+    return shown
 
 
 def _shown_results(verdict: Verdict, *, is_all: bool) -> list[Result]:

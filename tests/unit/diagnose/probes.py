@@ -41,6 +41,7 @@ class FakeProbes:
     files: dict[str, str] = field(default_factory=dict)
     stats: dict[str, Stat] = field(default_factory=dict)  # by default they follow from `files`
     file_systems: dict[str, Space] = field(default_factory=dict)
+    pipes: dict[str, int] = field(default_factory=dict)  # their unread bytes, by path
     commands: dict[tuple[str, ...], str] = field(default_factory=dict)  # outputs, by first words
     answers: dict[str, HttpResponse | str] = field(
         default_factory=dict
@@ -86,6 +87,9 @@ class FakeProbes:
 
     def space(self, path: str) -> Space | None:
         return self.file_systems.get(path)
+
+    def unread_bytes(self, path: str) -> int:
+        return self.pipes.get(path, 0)
 
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Return the output of the longest beginning of the command that `commands` has."""

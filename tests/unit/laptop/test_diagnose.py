@@ -23,7 +23,7 @@ from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.status.test_status import jsonschema, schema
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.cases.consul import down, trio
-from tests.unit.diagnose.cases.functional import out_of_service
+from tests.unit.diagnose.cases.functional import UNSPREAD, out_of_service
 from tests.unit.diagnose.cases.host import SILENT, asked
 from tests.unit.diagnose.cases.swarm import own
 from tests.unit.diagnose.cases.units import STOPPED, step, unit
@@ -347,3 +347,33 @@ def test_a_workers_check_id_cannot_become_a_command(machines: Machines, capfd: O
     forge_workers_report(machines, id="a; reboot", service="")
     assert main(["diagnose", "demo"]) == Exit.BLOCKED
     assert "reboot" not in capfd.readouterr().out
+
+
+def answer_of(changes: dict[str, Any]) -> RemoteResult:
+    web = {"name": "web", "stack": "", "running": 1, "desired": 1}
+    facts = facts_of(Case("", "", "", changes))
+    data = diagnose_report.as_json(diagnose_checks.diagnose(facts), facts, 0.3)
+    return printed(data | {"services": {"is_manager": True, "known": [web]}})
+
+
+@pytest.mark.parametrize("options", [(), ("--node=server1",)], ids=["cluster", "node"])
+def test_the_notes_about_a_healthy_service_are_shown(
+    options: tuple[str, ...], machines: Machines, capfd: Out
+) -> None:
+    client = {"client": "web", "is_service": True, "node": "", "is_elsewhere": True}
+    internal = {"kind": "internal", "is_new": False, **client}
+    machines.answers[DIAGNOSE] = answer_of({})
+    machines.answers["diagnose web --json"] = answer_of({"try.connections": [internal]})
+    assert main(["diagnose", "demo", "web", *options]) == Exit.OK
+    assert "web has only internal networks" in " ".join(capfd.readouterr().out.split())
+
+
+@pytest.mark.parametrize("options", [(), ("--node=server1",)], ids=["cluster", "node"])
+def test_many_notes_of_one_check_are_counted(
+    options: tuple[str, ...], machines: Machines, capfd: Out
+) -> None:
+    unspread = [UNSPREAD | {"service": name} for name in "abcde"]
+    machines.answers[DIAGNOSE] = answer_of({"meant.spread": unspread})
+    assert main(["diagnose", "demo", *options]) == Exit.OK
+    said = capfd.readouterr().out
+    assert (said.count("use.spread:"), "\n2 more: " in said) == (3, True)

@@ -65,6 +65,25 @@ def new_rule(rule: str) -> ItemDifference:
     return ItemDifference("iptables", f"iptables -t filter -A {rule}", None, Item())
 
 
+def stale(kind: str, **values: Any) -> dict[str, Any]:
+    usual = {"title": "container web", "service": "", "target": "/www", "source": "/srv/www"}
+    process = {"container": "web", "container_id": "4f5a", "pid": 4711, "has_own_data": True}
+    return {"meant.mounts": [{**usual, **process, "kind": kind, **values}]}
+
+
+def hidden(source: str) -> dict[str, Any]:
+    owner = {"title": "service web", "service": "web"}
+    return {"meant.hidden_files": [{**owner, "target": "/app", "source": source, "files": ["a"]}]}
+
+
+def stalled(**values: Any) -> dict[str, Any]:
+    usual = {"title": "service web", "service": "web", "driver": "fluentd", "address": "a:24224"}
+    queues = {"unread_bytes": 0, "unsent_bytes": 9000, "server_unit": "fluentd.service"}
+    return {"try.stalled_logs": [{**usual, **queues, **values}]}
+
+
+OLD_BUNDLE = {"title": "container web", "service": "", "target": "/www", "source": "/srv/www"}
+UNSPREAD = {"service": "web", "replicas": 3, "node": "w1", "free_nodes": ["w2"], "bind_sources": []}
 NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}
 OVER_TLS = new_file("/etc/systemd/resolved.conf.d/tls.conf", "[Resolve]\nDNSOverTLS=yes\n")
 CLOSED = {"try.ports": failed("port 8080 of container web", "connect to 10.0.0.1:8080: timeout")}
@@ -99,6 +118,21 @@ CASES = (
         "cannot use /run/docker.sock as user anna",
         {"try.disks": failed("use /run/docker.sock as user anna", "Permission denied")},
     ),
+    Case("covered", "use.disks", "has another disk at /www", stale("covered")),
+    Case("unmounted", "use.disks", "has another disk at /www", stale("unmounted")),
+    Case("old-bundle", "use.disks", "has another disk at /www", {"meant.mounts": [OLD_BUNDLE]}),
+    Case("replaced", "use.disks", "the old /srv/www at /www", stale("replaced", service="web")),
+    Case("deleted", "use.disks", "no longer exists", stale("deleted")),
+    Case("empty", "use.disks", "the empty directory /srv/app at /app", hidden("/srv/app")),
+    Case("old-volume", "use.disks", "older files than its image", hidden("")),
+    Case("queued", "use.logs", "may soon block on its output, because fluentd at a", stalled()),
+    Case(
+        "plugin",
+        "use.logs",
+        "web blocks on its output, because the log driver loki",
+        stalled(driver="loki", address="", unread_bytes=65536, unsent_bytes=0, server_unit=""),
+    ),
+    Case("one-node", "use.spread", "all 3 replicas on w1", {"meant.spread": [UNSPREAD]}),
     Case("default", "use.logs", "no new container starts", {"meant.logs": "fluentd: refused"}),
     Case(
         "own", "use.logs", "would not start again", {"try.logs": failed("gelf at a:1", "refused")}

@@ -20,7 +20,9 @@ def reached(kind: str, limit: int, **values: Any) -> dict[str, Any]:
     return {"limits.containers" if usage.container else "limits.node": [asdict(usage)]}
 
 
+ZOMBIES = {**TASK, "count": 400, "parent": "node", "is_parent_first": True}
 CASES = (
+    Case("zombies", "use.limits", "web has 400 zombie processes", {"limits.zombies": [ZOMBIES]}),
     Case("conntrack", "host.limits", "65536 of 65536 in use", reached("conntrack", 65536)),
     Case(
         "files",

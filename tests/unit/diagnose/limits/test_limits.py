@@ -341,3 +341,20 @@ def test_a_limit_explains_only_its_own_services_failure(service: str, status: st
 def test_the_counters_in_a_bundle_of_an_earlier_release_are_judged() -> None:
     facts = Facts({"host.settings": {"conntrack_count": 65536, "conntrack_max": 65536}}, {})
     assert judge(CHECKS, facts).outcome == "fail"
+
+
+@pytest.mark.parametrize(
+    ("count", "parent", "expected"),
+    [(5, 900, []), (30, 900, ["info --init"]), (150, 900, ["warn --init"]), (150, 901, ["warn"])],
+    ids=["few", "some", "many", "of a running parent"],
+)
+def test_zombies_are_found_without_a_limit(count: int, parent: int, expected: list[str]) -> None:
+    files = cgroup(SCOPE, pids_current=count + 2, cgroup_threads="900 901", cgroup_procs="900 901")
+    for pid in range(1000, 1000 + count):
+        files |= {f"/proc/{pid}/comm": "sh", f"/proc/{pid}/stat": f"{pid} (a) b) Z {parent} 1"}
+    facts = Facts({limits.ZOMBIES.name: limits.ZOMBIES.read(Context(machine(files)))}, {})
+    found = [
+        " ".join([each.severity, *re.findall("--init", str(each.fix))])
+        for each in limits.USE_CHECKS[0].judge(facts)
+    ]
+    assert found == expected

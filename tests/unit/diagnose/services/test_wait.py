@@ -65,6 +65,8 @@ def test_the_wait_ends_with_the_last_listing(
         if place != "node":
             diagnose(current, tmp_path, "--json")
             machines.answers["diagnose --json"] = printed(json.loads(capfd.readouterr().out))
+            diagnose(current, tmp_path, "web", "--json")
+            machines.answers["diagnose web --json"] = printed(json.loads(capfd.readouterr().out))
 
     clock = machines.clock
     if place == "node":
