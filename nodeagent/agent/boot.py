@@ -53,6 +53,7 @@ _IN_STATE = (  # below paths.STATE
     paths.PAUSED,  # the pause applied to the original
     paths.TIMELINE,
     paths.SNAPSHOTS,
+    paths.SELF_TEST,
     paths.RESTORING,
     paths.BACKUP_STATE,
     paths.VOLUMES,

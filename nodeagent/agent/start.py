@@ -1,8 +1,8 @@
 """Starts the agent: the loop (loop.py), and all background work besides its steps.
 
-That work is the boot timeline, configuration snapshots, backups, the artifact server, the diagnosis
-of a stuck node, the sockets that other commands query, and the registration of containers in
-Consul.
+That work is the boot timeline, the self-test, configuration snapshots, backups, the artifact
+server, the diagnosis of a stuck node, the sockets that other commands query, and the registration
+of containers in Consul.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.agent.features.heartbeat import HeartbeatTimer
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
 from nodeagent.agent.features.ports import PortKnocker
+from nodeagent.agent.features.self_test import SelfTestTimer
 from nodeagent.agent.features.service_failures.thread import FailuresThread
 from nodeagent.agent.features.services.external_dns import DnsForwarder, ExternalDns
 from nodeagent.agent.features.services.ingress import IngressPublisher
@@ -128,6 +129,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             failures.after_round,
             shutdown_drain.after_round,
             dns_server.after_round,
+            SelfTestTimer(host).after_round,
             FdbRepairTimer(host).after_round,
             BaselineTimer(host).after_round,
             BackupTimer(host).after_round,

@@ -6,7 +6,7 @@ be listed above it. docs/how-it-works.md describes in one line what each step en
 
 from nodeagent.agent.classic import port, signing
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.features import encryption, ports, room
+from nodeagent.agent.features import encryption, ports, room, self_test
 from nodeagent.agent.features.drain import drain
 from nodeagent.agent.features.updates import updates
 from nodeagent.agent.features.volume_backups import awaited, locations, volumes
@@ -54,6 +54,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     defer_while_as_found(restart.STEP, restart.release_lock),
     after_packages(updates.STEP),
     room.STEP,
+    self_test.STEP,
     names.STEP,  # last, so that a lookup that times out delays no other step
 )
 # `identity` is not guarded: it only stops daemons that run on the wrong state, which must not wait.

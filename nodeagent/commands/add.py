@@ -49,6 +49,7 @@ def add_to(commands: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Make a machine a node, and add it to machines.txt. An existing node is only added there."""
     from nodeagent.laptop.bootstrap.bootstrap import add_machines
+    from nodeagent.laptop.bootstrap.containers import check_self_tests
     from nodeagent.laptop.bootstrap.request import BootstrapRequest
     from nodeagent.laptop.push.plan import PLAN_ENDING
     from nodeagent.laptop.replace import ReplaceRequest, replace_machine
@@ -92,6 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.plan:
         say(PLAN_ENDING)
         return Exit.OK
+    check_self_tests(bootstrap.shell, [target], say)
     say(Done(f"{target.name} is ready, and in {directory.machines_file}."))
     if listed and listed.login != target.login:
         _print_context_if_outdated(cluster, listed, target)

@@ -211,6 +211,9 @@ INTERNAL_COMMANDS = {
     "identify-volumes": Command(
         "internal_commands", "record the identity of the volumes that tasks use; the agent runs it"
     ),
+    "self-test": Command(
+        "internal_commands", "test whether containers work; the agent and bootstrap run it"
+    ),
     "try-storage": Command(
         "internal_commands", "test access to the backup storage; push and bootstrap run it"
     ),

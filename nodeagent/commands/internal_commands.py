@@ -59,6 +59,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--directory", metavar="NAME", help=about)
     add("block-volumes", run_block_volumes)
     add("identify-volumes", run_identify_volumes)
+    parser = add("self-test", run_self_test)
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add("try-storage", run_try_storage, "sudo nodeagent try-storage")
     add("install-wireguard", run_install_wireguard)
     add("wait-for-encryption", run_wait_for_encryption)
@@ -261,6 +263,21 @@ def run_identify_volumes(_arguments: argparse.Namespace) -> int:
     from nodeagent.commands.backup import local_backup_job
 
     identity.identify_all(local_backup_job().host)
+    return Exit.OK
+
+
+def run_self_test(arguments: argparse.Namespace) -> int:
+    """Return 0 once there is a result, even if it is a failure; raises HostError."""
+    require_root("self-test")
+    from nodeagent.core import json_records
+    from nodeagent.diagnose import self_test
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.probes.local_probes import LocalProbes
+
+    result = self_test.run_when_possible(LocalProbes(), LocalFiles(), SystemClock())
+    if arguments.json:
+        print(json_records.dump(result))
     return Exit.OK
 
 

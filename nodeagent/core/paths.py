@@ -35,6 +35,7 @@ MACHINE_ID = Path("/etc/machine-id")
 INSTANCE_ID = Path("/var/lib/cloud/data/instance-id")  # the provider's id, from cloud-init
 PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+KERNEL_RELEASE = Path("/proc/sys/kernel/osrelease")
 MOUNT_TABLE = Path("/proc/1/mounts")  # the machine's, and not that of the agent's sandbox
 IN_CONTAINER = Path("/run/systemd/container")  # https://systemd.io/CONTAINER_INTERFACE/
 
@@ -48,6 +49,8 @@ CLOUD_INIT_SCRIPT = Path("/var/lib/cloud/scripts/per-boot/nodeagent")  # removed
 
 # Where Debian's prometheus-node-exporter reads the metrics of other programs.
 METRICS = Path("/var/lib/prometheus/node-exporter/nodeagent.prom")
+
+LOGIN_MESSAGE = Path("/run/motd.d/nodeagent")  # pam_motd(8) shows it while the self-test fails
 
 # These keep package upgrades from restarting an Engine outside of its node's update slot.
 UNATTENDED_UPGRADES = Path("/etc/apt/apt.conf.d/99nodeagent")
@@ -98,6 +101,7 @@ GOSSIP_REDIRECT_UNIT = "nodeagent-redirect-gossip.service"  # a restore must not
 VOLUMES_UNIT = "nodeagent-volumes.service"  # transient
 BLOCK_VOLUMES_UNIT = "nodeagent-block-volumes.service"  # transient
 IDENTIFY_VOLUMES_UNIT = "nodeagent-identify-volumes.service"  # transient
+SELF_TEST_UNIT = "nodeagent-self-test.service"  # transient
 VOLUME_IDENTITY_NAME = "nodeagent-identity"  # of a file next to a volume's directory `_data`
 UNPAUSE_UNIT_PREFIX = "nodeagent-unpause-"  # of transient timers, and of their services
 DNS_UNIT = "nodeagent-dns.service"
@@ -140,6 +144,7 @@ DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
 # This node's snapshot history, for `diagnose` and `changes`: diagnose/baseline/snapshots.py.
 SNAPSHOTS = STATE / "pictures.json"
+SELF_TEST = STATE / "self-test.json"  # its last result: diagnose/self_test.py
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
 UPDATE_SLOT = STATE / "update-turn"  # the update slot that nodeagent-update.service is to use
 UPDATE_REQUESTED = STATE / "update-asked"  # when `nodeagent update --now` was run here
@@ -225,6 +230,7 @@ PLAN_SOCKET = RUN / "plan.sock"  # where it reports what they would change
 LOCK = RUN / "lock"  # locked during a round
 AGENT_LOCK = RUN / "alive"  # locked by the agent as long as it runs
 SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated
+SELF_TEST_LOCK = RUN / "self-test-lock"  # locked while the self-test runs
 BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is updated
 VOLUMES_LOCK = RUN / "volumes-lock"  # locked while volumes are backed up or restored
 EXCHANGE_LOCK = RUN / "exchange-lock"  # locked while a volume's directory is moved

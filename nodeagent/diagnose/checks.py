@@ -29,6 +29,7 @@ from nodeagent.diagnose.units import units
 from nodeagent.diagnose.use import aside, images, listeners, logs, mounts, names, start
 from nodeagent.diagnose.use import containers as use_containers
 from nodeagent.diagnose.use import disks as use_disks
+from nodeagent.diagnose.use import network as use_network
 from nodeagent.diagnose.use import packages as use_packages
 from nodeagent.diagnose.use import ports as use_ports
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note
@@ -36,6 +37,7 @@ from nodeagent.shared.fixes import Fixes, safe
 
 SOURCES: tuple[FactSource[Any], ...] = (
     start.CONTAINER_START,  # first, because it takes longest
+    use_network.CONTAINER_NETWORK,
     *collect.SOURCES,
     judge.PROGRESS,
     steps.STEPS,
@@ -218,6 +220,7 @@ CHECKS: tuple[Check, ...] = (
     *agent.CHECKS,
     *names.CHECKS,
     *start.CHECKS,
+    *use_network.CHECKS,
     *images.CHECKS,
     *limits.USE_CHECKS,
     *use_disks.CHECKS,

@@ -5,8 +5,8 @@ subject declares its own sources, checks.py lists them all, and `collect` runs e
 thread. A fact that is not available in time is unknown, which is not an error: the command must
 answer even on a machine where many programs hang.
 
-Collecting must not change the machine. The only exception is use/start.py, which creates a
-container that exits immediately and is removed. Above all, no source may connect to the socket of
+Collecting must not change the machine. The only exceptions are use/start.py and use/network.py,
+whose containers exit immediately and are removed. Above all, no source may connect to the socket of
 an inactive unit, because systemd would start the unit. Use `query_engine` to query the Engine.
 """
 
@@ -106,6 +106,7 @@ class Context:
         *,
         is_deep: bool = False,
         is_about_service: bool = False,
+        is_self_test: bool = False,
         ask_steps: QuerySteps | None = None,
         comparison: Comparison | None = None,
     ) -> None:
@@ -113,6 +114,7 @@ class Context:
         self.ask_steps = ask_steps
         self.is_deep = is_deep  # `diagnose --deep`: sources may take DEEP_TIMEOUT_S
         self.is_about_service = is_about_service  # `diagnose SERVICE`
+        self.is_self_test = is_self_test  # diagnose/self_test.py
         self.comparison = comparison or Comparison()
         self.has_seen_consul = False  # its root page: see `query_consul`
         self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}

@@ -55,6 +55,7 @@ STEP_LAYERS = {
     "locations": "swarm",
     "drain": "swarm",
     "room": "use",
+    "containers": "use",
     "names": "use",
 }
 #: Selects results of a step by their reason code, or by the file or directory that is due to be

@@ -13,6 +13,8 @@ ReasonCode = Literal[
     "step-retried",  # a step has failed that the node does not need to be ready
     "memory-accounting-off",
     "swap-accounting-off",
+    "self-test-due",  # no container has been tested with this Engine and kernel; nothing is wrong
+    "self-test-failed",
     # Of a restart, a reboot, a drain or an update that is postponed
     "quorum-at-risk",  # another server is missing
     "local-data",  # a service could start on another node, without its data

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network import firewall
-from nodeagent.diagnose.network.firewall import Dropped
+from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.machine.probes.local_probes import LocalProbes
+from nodeagent.machine.ssh.remote_script import script_with_imports
+from nodeagent.shared.firewall import drops, rule_sets
+from nodeagent.shared.firewall.drops import Dropped
 from nodeagent.shared.records.encryption_records import TunnelSettings
 from tests.contract.surroundings import needs_root, own_network
+from tests.lab.standins import oracle_firewall
 from tests.unit.fakes import make_spec
 
 pytestmark = needs_root
@@ -31,7 +38,11 @@ class Server(Context):
 
 
 @pytest.fixture(autouse=True)
-def _network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    for module in (drops, rule_sets):
+        monkeypatch.setattr(module, "SAVED_IPTABLES", str(tmp_path / "rules.v4"))
+        monkeypatch.setattr(module, "SAVED_NFTABLES", str(tmp_path / "nftables.conf"))
+    monkeypatch.setattr(firewall, "is_self_test_failing", lambda _: False)
     monkeypatch.setattr(firewall, "daemon_options", lambda _: {"dns": ["169.254.53.53"]})
     with own_network():
         sh(NETWORK)
@@ -59,7 +70,9 @@ def probe() -> list[Dropped]:
         nft("ip6 saddr != fd00::/8 drop"),
         nft("udp dport != { 53, 4789, 7946, 8301 } ct state new drop"),
         nft("tcp dport > 8310 ct state new drop"),
-        nft('iif "eth1" accept; iifname "docker0" accept; iif "other" drop', policy="drop"),
+        nft(
+            'iif { "lo", "eth1" } accept; iifname "docker0" accept; iif "other" drop', policy="drop"
+        ),
         "iptables -A INPUT -p tcp -m recent --rcheck --name x --rsource -j DROP",
         "iptables -t nat -A POSTROUTING -j SNAT --to 10.10.0.99; iptables -A INPUT -p 47 -j DROP",
     ],
@@ -83,7 +96,8 @@ ESTABLISHED = "ct state established accept"
             "iptables -A INPUT -p udp -m udp --dport 4789 -j REJECT",
         ),
         (
-            "iptables -A INPUT -m state --state ESTABLISHED -j ACCEPT; iptables -P INPUT DROP",
+            "iptables -A INPUT -m state --state ESTABLISHED -j ACCEPT; iptables -P INPUT DROP\n"
+            "iptables -A INPUT -i lo -j ACCEPT",
             [f"{ALL_PORTS} from 10.10.0.12", "udp 53 dns 172.17.255.254"],
             "iptables -P INPUT DROP",
         ),
@@ -94,7 +108,7 @@ ESTABLISHED = "ct state established accept"
         ),
         (
             nft(
-                f'{ESTABLISHED}; ip saddr 10.10.0.0/24 accept; iifname "docker0" accept',
+                f"{ESTABLISHED}; ip saddr 10.10.0.0/24 accept; iifname {{ lo, docker0 }} accept",
                 policy="drop",
             ),
             [f"{ALL_PORTS} from 198.51.100.7"],
@@ -144,3 +158,73 @@ def test_a_rule_is_quoted_with_its_table() -> None:
 def test_there_is_no_fix_that_would_not_work() -> None:
     sh(nft("udp dport 4789 drop", hook="prerouting") + "iptables -A INPUT -p 47 -j DROP")
     assert [(each["ports"], each["fix"]) for each in probe()] == [(["udp 4789"], [])]
+
+
+# -- Containers' packets, and rules that are loaded at boot
+
+NFTABLES_CONF = """flush ruleset
+table inet filter {
+\tchain input { type filter hook input priority 0; udp dport 53 drop; }
+\tchain forward { type filter hook forward priority 0; policy drop; }
+}"""
+DOCKER_USER = """*filter
+:FORWARD ACCEPT [0:0]
+:DOCKER-USER - [0:0]
+-A FORWARD -j DOCKER-USER
+-A DOCKER-USER -j DROP
+COMMIT
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "load", "directions"),
+    [
+        ("rules.v4", oracle_firewall.RULES, "iptables-restore", ["dns", "own-dns"]),
+        ("rules.v4", DOCKER_USER, "iptables-restore", ["forwarded"]),
+        ("nftables.conf", NFTABLES_CONF, "nft -f", ["dns", "own-dns", "forwarded"]),
+    ],
+    ids=["oracle", "docker-user", "nftables"],
+)
+def test_a_fix_works_at_once_and_after_the_saved_rules_are_loaded_again(
+    name, text, load, directions, tmp_path, monkeypatch
+) -> None:
+    is_oracle = text == oracle_firewall.RULES  # the Engine puts its rules before that REJECT
+    monkeypatch.setattr(firewall, "is_self_test_failing", lambda _: not is_oracle)
+    file = tmp_path / name
+    file.write_text(text)
+    sh(f"{load} {file}")
+    found = probe()
+    assert [each["direction"] for each in found] == directions
+    assert all(each["is_fix_saved"] for each in found)
+    sh("\n".join(line for each in found for line in each["fix"]))
+    assert probe() == []
+    sh(f"nft flush ruleset; {load} {file}")
+    assert probe() == []
+    assert len(file.read_text().splitlines()) > len(text.splitlines())
+
+
+def test_a_file_that_lacks_the_chain_is_not_edited(tmp_path) -> None:
+    """It would no longer load, and the machine would boot without a firewall."""
+    (tmp_path / "nftables.conf").write_text(NFTABLES_CONF)
+    sh(nft("udp dport 4789 drop", table="filter"))
+    [dropped] = probe()
+    assert [line.split()[0] for line in dropped["fix"]] == ["nft"] * 2
+    assert "no known file has these rules" in drops.evidence(dropped)[-1]
+
+
+def before_installation(*, uses_our_dns=True):
+    script = script_with_imports(firewall_on_node.find_blocked, "10.10.0.11", uses_our_dns, 8301)
+    return json.loads(subprocess.check_output([sys.executable, "-IS", "-"], input=script.encode()))
+
+
+def test_bootstrap_finds_the_same_on_a_machine_without_nodeagent_or_docker(tmp_path) -> None:
+    sh("ip link delete docker0")
+    (tmp_path / "oracle").write_text(oracle_firewall.RULES)
+    sh(f"iptables-restore {tmp_path}/oracle")
+    assert before_installation(uses_our_dns=False) == {}
+    sh(nft("counter", hook="forward", policy="drop"))
+    found = before_installation()
+    assert "containers' DNS queries" in found["cause"]
+    assert "connections to other machines" in found["cause"]
+    sh("\n".join(line for line in found["fix"] if not line.startswith("sed")))
+    assert before_installation() == {}

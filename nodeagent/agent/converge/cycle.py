@@ -73,7 +73,7 @@ class StepResult:
     name: str
     state: State
     message: str  # depending on the state: what is done, what is waited for, or what failed
-    fix: str = ""  # what the operator can do about a blocked step
+    fix: str = ""  # what the operator can do about a blocked step; one line for each command
     fix_effect: FixEffect = "unknown"
     changes: int = 0  # made in this cycle
     is_pending: bool = False  # done, but to be run again soon
@@ -360,6 +360,7 @@ def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
         step.name,
         "done",
         plan.summary,
+        plan.fix,
         is_pending=plan.is_pending,
         notice=plan.notice,
         detail=plan.detail,

@@ -37,7 +37,7 @@ class Plan:
     changes: tuple[Change, ...] = ()
     waits_for: str = ""
     blocked: str = ""
-    fix: str = ""  # what the operator can do about `blocked`
+    fix: str = ""  # what the operator can do about `blocked`, or about the `notice`
     fix_effect: FixEffect = "unknown"
     summary: str = ""  # describes the state when nothing is left to do
     is_pending: bool = False  # done on this node but not on others, so it soon runs again

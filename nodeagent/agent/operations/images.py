@@ -230,6 +230,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
         "it is about this machine, not about its clones": (
             paths.TIMELINE,
             paths.SNAPSHOTS,
+            paths.SELF_TEST,
             paths.REVERTED_FILES,
             logs / "journal/*",
             logs / "*.log",

@@ -310,6 +310,7 @@ def _own_file_removals(host: Host) -> list[Change]:
             changes.append(RemoveFile(path))
     changes += [
         RemoveFile(paths.METRICS),
+        RemoveFile(paths.LOGIN_MESSAGE),
         RemoveFile(paths.CLOUD_INIT_SCRIPT),
         RemoveFile(paths.CONSUL_NO_RESTART_DROP_IN),
         RemoveFile(paths.SYSTEM_ENGINE_DROP_IN),

@@ -28,10 +28,10 @@ from nodeagent.diagnose.baseline.snapshots import (
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.data_root import data_root, read_containers
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.network import rules
 from nodeagent.machine.linux import proc
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
+from nodeagent.shared.firewall import rule_sets
 
 
 def take_snapshot(context: Context, previous: Snapshot) -> Snapshot:
@@ -395,9 +395,9 @@ def capture_iptables(context: Context) -> Items:
     bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
     engine_rule = re.compile("|".join(_ENGINE_RULES).replace("BRIDGE", f"(?:{bridge})"))
     items: Items = {}
-    default, *legacy = rules.ipv4_programs(context)
+    default, *legacy = rule_sets.ipv4_programs(context)
     for program in (default, "ip6tables", *legacy):
-        for table, lines in rules.iptables_tables(context, program).items():
+        for table, lines in rule_sets.iptables_tables(context, program).items():
             _add_table(items, f"{program} -t {table}", lines, engine_rule)
     return items
 
@@ -430,7 +430,7 @@ def _capture_nftables(context: Context) -> Items:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])
-        if not rules.is_third_party_table(table) or text.startswith("#"):
+        if not rule_sets.is_third_party_table(table) or text.startswith("#"):
             continue
         if line.startswith("table "):
             items[f"table {table}"] = Item()

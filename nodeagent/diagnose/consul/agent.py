@@ -43,7 +43,6 @@ from nodeagent.diagnose.consul.facts import (
 )
 from nodeagent.diagnose.engine.data_root import ingress_addresses
 from nodeagent.diagnose.engine.facts import try_engine_query
-from nodeagent.diagnose.network import rules
 from nodeagent.diagnose.steps import find_step, is_step_pending, step_finding, wake_agent_command
 from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.consul import responses
@@ -57,6 +56,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.firewall import rule_sets
 from nodeagent.shared.fixes import Fix, restarts, safe
 
 # -- Configuration files
@@ -218,7 +218,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
     managers know the names.
     """
     try:
-        nat_rules = "\n".join(rules.iptables_tables(context).get("nat", ()))
+        nat_rules = "\n".join(rule_sets.iptables_tables(context).get("nat", ()))
     except HostError:
         return {}
     names: dict[str, str] = {}

@@ -27,9 +27,9 @@ from nodeagent.diagnose.engine.facts import (
     try_engine_query,
 )
 from nodeagent.diagnose.network.address import BRIDGE_NAMES, INTERFACES
-from nodeagent.diagnose.network.rules import iptables_backend, iptables_tables
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.firewall.rule_sets import iptables_backend, iptables_tables
 from nodeagent.shared.fixes import Fixes, restarts, safe
 from nodeagent.spec import daemon_json
 

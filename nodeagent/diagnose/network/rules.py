@@ -1,4 +1,4 @@
-"""The firewall's rules: lists them once for all sources, and probes containers' routes on a copy.
+"""The firewall's rules for a bundle, and the probe of containers' routes on a copy of them.
 
 The routes between other machines and this node's containers are probed in a network namespace.
 machine/probes/firewall.py explains why they cannot be probed on the machine itself.
@@ -6,62 +6,20 @@ machine/probes/firewall.py explains why they cannot be probed on the machine its
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Interface
 from typing import TypedDict
 
-from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.machine.model import Interface
 from nodeagent.machine.probes.protocol import NetworkPath, NetworkSetup
+from nodeagent.shared.firewall.rule_sets import NFT_LOADER, rules_by_loader
 
-LEGACY_TABLES = "/proc/net/ip_tables_names"  # those that are in use
-_IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
-# iptables-save leaves out the rules that were added to its tables with nft, with this comment.
-_INCOMPATIBLE = re.compile(r"(?m)^# Table `(\w+)' .*incompatible")
-
-NFT_LOADER = "nft -f -"
 MAX_LINES = 500  # of a rule set in a bundle: some have thousands of addresses to block
 _LEFT_OUT = ("#", "-A FORWARD", "-A DOCKER")
-
-
-def iptables_tables(context: Context, program: str = "iptables") -> dict[str, list[str]]:
-    """Return each table's chains (`:INPUT DROP [0:0]`) and rules (`-A INPUT …`), by its name."""
-    tables: dict[str, list[str]] = {}
-    lines: list[str] = []
-    for line in context.output(f"{program}-save").splitlines():
-        if line.startswith("*"):
-            lines = tables.setdefault(line[1:], [])
-        elif line.startswith((":", "-")):
-            lines.append(line)
-    return tables
-
-
-def iptables_backend(context: Context) -> str:
-    """Return which of the kernel's two rule sets `iptables` shows: nft | legacy."""
-    return "nft" if "nf_tables" in context.output("iptables", "--version") else "legacy"
-
-
-def ipv4_programs(context: Context) -> list[str]:
-    """Return the iptables program for each of the kernel's rule sets that is in use.
-
-    Listing the legacy rule set where it is not in use would load its kernel modules.
-    """
-    if context.read_text(LEGACY_TABLES) and iptables_backend(context) == "nft":
-        return ["iptables", "iptables-legacy"]
-    return ["iptables"]
-
-
-def is_third_party_table(table: str) -> bool:
-    """Whether a table (`FAMILY NAME`) belongs to none of iptables, the Engine and nodeagent."""
-    return (
-        not _IPTABLES_OR_ENGINE_TABLE.match(table)
-        and table.removeprefix("inet ") not in paths.PORTS_TABLES
-    )
 
 
 class Firewall(TypedDict):
@@ -88,47 +46,6 @@ def _firewall(context: Context) -> Firewall:
         "has_ufw": "ENABLED=yes" in context.read_text("/etc/ufw/ufw.conf"),
         "has_firewalld": context.exists("/run/firewalld"),
     }
-
-
-def rules_by_loader(context: Context) -> dict[str, str]:
-    """Return all IPv4 rules that can be listed, by the command that loads them."""
-    rules = {}
-    with contextlib.suppress(HostError):
-        for program in ipv4_programs(context):
-            rules[f"{program}-restore"] = context.output(f"{program}-save")
-    with contextlib.suppress(HostError):
-        tables = nft_tables(context.output("nft", "list", "ruleset"))
-        texts = [text for name, text in tables.items() if is_third_party_table(name)]
-        for name in _INCOMPATIBLE.findall(rules.get("iptables-restore", "")):
-            listed = iptables_tables(context).get(name, ())
-            chains = [line[1:].split()[0] for line in listed if line.startswith(":")]
-            texts.append(_without_chains(tables.get(f"ip {name}", ""), chains))
-        third_party = "\n".join(texts)
-        if third_party:  # a table with an owner would be deleted when the loader exits
-            rules[NFT_LOADER] = re.sub(r"(?m)^\s*flags owner.*$", "", third_party)
-    return rules
-
-
-def _without_chains(table: str, chains: Iterable[str]) -> str:
-    for chain in chains:
-        table = re.sub(rf"(?ms)^\tchain {re.escape(chain)} \{{.*?^\t\}}", "", table)
-    return table
-
-
-def listing_error(context: Context) -> str:
-    """Return why `rules_by_loader` lacks rules that this machine may have; "" if it has all."""
-    try:
-        if _INCOMPATIBLE.search(context.output("iptables-save")):
-            context.output("nft", "list", "ruleset")
-    except HostError as error:
-        return str(error)
-    return ""
-
-
-def nft_tables(ruleset: str) -> dict[str, str]:
-    """Return the text of each table in the output of `nft list`, by `FAMILY NAME`."""
-    tables = re.finditer(r"(?ms)^table (\S+ \S+) \{.*?^\}", ruleset)
-    return {table[1]: table[0] for table in tables}
 
 
 FIREWALL = FactSource("net.firewall", _firewall)

@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePosixPath
 from typing import TypedDict
 
@@ -17,10 +18,13 @@ from nodeagent.diagnose.baseline.baseline import NO_RESULTS, ProbeResults
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.facts import (
     REQUIRES_ENGINE,
+    RESTART_ENGINE,
+    daemon_json_options,
     daemon_options,
     innermost_error,
     running_info,
 )
+from nodeagent.machine.probes.protocol import NO_SIGNAL
 from nodeagent.shared.findings import (
     Fact,
     Facts,
@@ -30,7 +34,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import Fixes, restarts, safe
+from nodeagent.shared.fixes import Fix, Fixes, restarts, safe
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 SHIM = "containerd-shim-runc-v2"
@@ -39,13 +43,16 @@ MAX_ERROR_LENGTH = 2000
 
 NO_START = "no container starts on this node"
 READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {paths.CONTAINERD_UNIT} -n 30"
+UPGRADE_FOR_SIGNALS = "upgrade Docker to 29.10.1 or newer, and reboot so that it loads its profile"
 CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 
 # A bundle of 0.2.0 has the results of running the shim and the runtime.
 RUNTIME_PROBES: Fact[ProbeResults] = Fact("try.runtime")
 # runc's error if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
-_PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs')
+_PROBE_UNSUITABLE = re.compile(
+    r'"/bin/(true|sh)": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs'
+)
 # Errors that any other container would have too, whichever step reports them.
 _FAULT_OF_NODE = re.compile(
     f"(?i)logging|apparmor|seccomp|{error_texts.DISK_FULL}|{error_texts.READ_ONLY}"
@@ -177,9 +184,11 @@ def _check_start(facts: Facts) -> Iterator[Finding]:
         finding = _broken_program_finding(facts, start["program"])
     elif start["error"]:
         finding = _engine_error_finding(facts, start["error"], start["status"])
+    elif start["exit_code"] == NO_SIGNAL:
+        finding = _denied_signal_finding(facts)
     elif start["exit_code"]:
         finding = failure(
-            cause=f"no program runs in a container here: `true` exits with {start['exit_code']}",
+            cause=f"no program runs in a container here: a shell exits with {start['exit_code']}",
             evidence=("the Engine's default seccomp profile or ulimits may be too strict",),
             look=(f"cat {paths.DAEMON_JSON}", "dmesg | tail"),
             confidence="likely",
@@ -189,6 +198,33 @@ def _check_start(facts: Facts) -> Iterator[Finding]:
     error = innermost_error(start["error"])
     engine_error = () if error in finding.cause else (f"the Engine says: {error}",)
     yield replace(finding, evidence=(*finding.evidence, *engine_error), explains=CONSEQUENCES)
+
+
+def _denied_signal_finding(facts: Facts) -> Finding:
+    """Return the finding for a container that may not signal its child: seccomp, or AppArmor."""
+    denied = partial(
+        failure,
+        cause="the processes in a container may not signal each other, so databases hang",
+        keywords=str(paths.DAEMON_JSON),
+    )
+    profile = daemon_json_options(facts).get("seccomp-profile")
+    if profile:
+        return denied(
+            evidence=(f"the Engine has the seccomp profile {profile}, which has to allow `kill`",),
+            look=(f"grep -nw kill {shlex.quote(str(profile))}",),
+            fix=(
+                safe(f"sudoedit {shlex.quote(str(profile))}", comment="allow kill"),
+                *RESTART_ENGINE,
+            ),
+            confidence="likely",
+        )
+    # https://github.com/moby/moby/issues/54099
+    return denied(
+        evidence=("on Ubuntu 26.04, the AppArmor profile of Docker before 29.10.1 denies it",),
+        fix=(Fix(UPGRADE_FOR_SIGNALS, "unknown"),),
+        look=("journalctl -k -g 'operation=.signal'",),
+        confidence="likely",
+    )
 
 
 def _broken_program_finding(facts: Facts, program: BrokenProgram) -> Finding:

@@ -19,7 +19,7 @@ from functools import cached_property, partial
 from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
-from nodeagent.laptop.bootstrap import preflight, start_over
+from nodeagent.laptop.bootstrap import containers, preflight, start_over
 from nodeagent.laptop.bootstrap.machine_facts import (
     FactsByName,
     MachineFacts,
@@ -65,6 +65,8 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
     if request.is_plan:
         say(PLAN_ENDING)
         return Exit.OK
+    if request.source is None:  # a restore first brings back the data, which needs no container
+        containers.check_self_tests(bootstrap.shell, request.targets, say)
     count = len(request.targets)
     say("The node is ready." if count == 1 else f"All {count} nodes are ready.")
     cluster = bootstrap.listed_cluster()
@@ -79,6 +81,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         exit_code = follow_command(cluster, server, "wait-for-volumes", *options) or exit_code
         if exit_code:  # its advice must be the last thing on the screen
             return exit_code
+        containers.check_self_tests(bootstrap.shell, request.targets, say)
     if request.source is not None and directory.is_rehearsal():
         say(f"The rehearsal has succeeded. To look at it: {directory.command('status')}")
         say(f"To end it, destroy its machines, or run: {directory.command('uninstall')}")
@@ -324,6 +327,7 @@ class Bootstrap:
             self.say(line)
         for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):
             self.say(line)
+        containers.check_firewalls(self.installer, cluster, targets, facts)
 
     def _describe_cluster(
         self, request: BootstrapRequest, cluster: Cluster, server: Target | None

@@ -69,6 +69,7 @@ class MachineFacts:
     has_ufw: bool = False  # and it is on
     # These change from one moment to the next, so they do not tell two machines apart.
     ports: frozenset[int] = field(default=frozenset(), compare=False)  # on which something listens
+    has_firewall: bool = field(default=False, compare=False)  # a local rule can drop packets
     is_booting: bool = field(default=False, compare=False)  # cloud-init has not ended
     is_unused: bool = field(default=False, compare=False)  # nodeagent has no data of a Swarm there
     docker: DockerFacts = field(default=DockerFacts(), compare=False)
@@ -158,6 +159,7 @@ def parse_facts(name: str, output: str) -> MachineFacts:
             lacks_packages=answer.get("lacks_packages") is True,
             has_wireguard=answer.get("has_wireguard") is True,
             has_ufw=answer.get("has_ufw") is True,
+            has_firewall=answer.get("has_firewall") is True,
             ports=frozenset(map(int, answer.get("ports", ()))),
             is_booting=answer.get("is_booting") is True,
             is_unused=answer.get("is_unused") is True,

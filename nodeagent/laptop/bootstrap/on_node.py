@@ -50,11 +50,21 @@ def machine_facts() -> "dict[str, Any]":
         "spec": read_text(paths.SPEC),
         "ports": listening_ports(),
         "has_ufw": has_ufw(),
+        "has_firewall": _has_firewall(),
         "is_booting": os.path.exists(paths.CLOUD_INIT_ENABLED)
         and not os.path.exists(paths.CLOUD_INIT_RESULT),
         "is_unused": _is_unused(),
         "docker": _docker(),
     }
+
+
+def _has_firewall() -> bool:
+    """Whether any rule drops packets. Listing unused legacy rules would load kernel modules."""
+    listings = "nft list ruleset; iptables-nft-save"
+    if read_text("/proc/net/ip_tables_names"):
+        listings += "; iptables-legacy-save || iptables-save"
+    rules = output_of("sh", "-c", f"PATH=$PATH:/usr/sbin:/sbin; {listings}")
+    return bool(re.search(r"(?i)\b(drop|reject)\b", rules))
 
 
 def _is_unused() -> bool:

@@ -1,7 +1,7 @@
-"""Starts a container that exits immediately, to test whether the Engine can start containers.
+"""Starts a container that exits immediately, to test whether containers work on this machine.
 
 It has no image, like the builder's `FROM scratch` (moby daemon/create.go), and runs this machine's
-own `true` from read-only mounts. The Engine removes it when it ends or fails to start, and at its
+own shell from read-only mounts. The Engine removes it when it ends or fails to start, and at its
 own next start. If the probing process is killed after it has created the container, the next probe
 removes it.
 
@@ -25,12 +25,34 @@ from typing import Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun
+from nodeagent.machine.probes.protocol import (
+    NO_NAME,
+    NO_PEER,
+    NO_SIGNAL,
+    PROBE_LABEL,
+    ContainerRun,
+    NetworkTargets,
+)
 
 CALL_TIMEOUT_S = 30.0  # of the thread's calls; `result` gives up sooner
 MAX_AGE_S = 120.0  # an older container is left over, even if its process id is in use again
 MAX_RESPONSE_BYTES = 1_048_576
 PROGRAM_DIRECTORIES = ("/usr", "/bin", "/lib", "/lib64")
+# The arguments are the fields of `NetworkTargets`. The result is the exit code, because not every
+# log driver lets the output be read. A test is left out if the machine lacks its program, or if the
+# Engine has no default bridge. A new interface may drop its first packets.
+_SCRIPT = f"""
+exec >/dev/null 2>&1
+sleep 9 & kill $! || exit {NO_SIGNAL}
+[ -e /sys/class/net/eth0 ] && command -v timeout || exit 0
+export RES_OPTIONS='timeout:1 attempts:3'
+if [ "$1" ] && command -v getent; then
+    timeout 5 getent -s dns ahostsv4 "$1." || exit {NO_NAME}
+fi
+if [ "$2" ] && command -v bash; then
+    timeout 4 bash -c ': </dev/tcp/$0/$1' "$2" "$3" || exit {NO_PEER}
+fi
+"""
 _ERRORS = (OSError, http.client.HTTPException, subprocess.SubprocessError)
 _MALFORMED_RESPONSE = (ValueError, KeyError, TypeError, AttributeError)
 
@@ -66,7 +88,8 @@ def _read_body(response: http.client.HTTPResponse) -> Any:
 class ContainerProbe:
     """One run of the container. The constructor starts it in a thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, targets: NetworkTargets | None = None) -> None:
+        self._targets = targets
         self.is_used = False  # its result has been asked for
         self._outcome: ContainerRun | HostError | None = HostError(
             "start", "a container", "systemd has not said in time whether the Engine runs"
@@ -94,7 +117,8 @@ class ContainerProbe:
                 contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as engine,
                 contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as waiter,
             ):
-                self._outcome = self._run_container(engine, waiter, _container_config(unit))
+                config = _container_config(unit, self._targets)
+                self._outcome = self._run_container(engine, waiter, config)
                 with contextlib.suppress(*_ERRORS, *_MALFORMED_RESPONSE):
                     _remove_leftovers(engine)
         except (*_ERRORS, *_MALFORMED_RESPONSE) as error:
@@ -134,17 +158,17 @@ def _describe_engine_unit() -> str:
     ).stdout
 
 
-def _container_config(engine_unit: str) -> dict[str, object]:
+def _container_config(engine_unit: str, targets: NetworkTargets | None) -> dict[str, object]:
     """Return the body for `POST /containers/create`.
 
     The runtime, the cgroup parent, seccomp, AppArmor and the log driver are the Engine's defaults,
-    so that they are tested. It has no network: a bridge would change interfaces that other probes
-    read, and `userns-remap` forbids the host's.
+    so that they are tested. Without targets it has no network: a bridge would change interfaces
+    that other probes read, and `userns-remap` forbids the host's.
     """
     directories = filter(os.path.isdir, PROGRAM_DIRECTORIES)
     host_config: dict[str, object] = {
         "AutoRemove": True,
-        "NetworkMode": "none",
+        "NetworkMode": "default" if targets else "none",
         "Mounts": [
             {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
             for path in directories
@@ -156,11 +180,12 @@ def _container_config(engine_unit: str) -> dict[str, object]:
         daemon_json = paths.DAEMON_JSON.read_text("utf-8", "replace")
     if "awslogs" in daemon_json + engine_unit:  # it would leave a log stream for each container
         host_config["LogConfig"] = {"Type": "none"}
+    arguments = [targets.name, targets.peer, str(targets.port)] if targets else []
     return {
         "Image": "",
-        "Cmd": ["/bin/true"],
+        "Cmd": ["/bin/sh", "-c", _SCRIPT, "sh", *arguments],
         "User": "65534:65534",
-        "NetworkDisabled": True,
+        "NetworkDisabled": targets is None,
         "Labels": {PROBE_LABEL: str(os.getpid())},
         "HostConfig": host_config,
     }

@@ -20,7 +20,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -127,7 +126,8 @@ def _test_packets(
     places = {}  # the namespace of each address
     for packet in packets:
         places[packet.source] = packet.bridge or network.interface
-        places[packet.destination] = NODE if packet.bridge else network.interface
+        is_for_node = packet.bridge and not packet.is_forwarded
+        places[packet.destination] = NODE if is_for_node else network.interface
     places.pop(own_address, None)
     beyond = {name: [each for each in places if places[each] == name] for name in places.values()}
     namespaces = _copy_network(network, opened, beyond)
@@ -179,7 +179,7 @@ def _send_all(
                 if packet.protocol == "tcp":
                     receiver.listen()
                 listening[packet.protocol, packet.destination, packet.port] = receiver
-                receivers.register(receiver, selectors.EVENT_READ, packet)
+                receivers.register(receiver, selectors.EVENT_READ, (packet.protocol, *endpoint))
             _enter_namespace(namespaces[packet.source])
             sender = sockets.enter_context(socket.socket(type=kind | socket.SOCK_NONBLOCK))
             sender.bind((packet.source, 0))
@@ -189,18 +189,21 @@ def _send_all(
                     sender.send(b"?")
         _enter_namespace(node)
 
-        missing = set(packets)
+        missing = {
+            (each.protocol, each.source, each.destination, each.port): each for each in packets
+        }
         end = time.monotonic() + timeout_s
         while missing and (ready := receivers.select(max(end - time.monotonic(), 0))):
             for key, _ in ready:
-                receiver = listening[key.data.protocol, key.data.destination, key.data.port]
-                if key.data.protocol == "tcp":
+                protocol, destination, port = key.data
+                receiver = listening[key.data]
+                if protocol == "tcp":
                     connection, (source, _) = receiver.accept()
                     sockets.enter_context(connection)
                 else:
                     source, _ = receiver.recvfrom(1)[1]
-                missing.discard(replace(key.data, source=source))
-        return frozenset(missing)
+                missing.pop((protocol, source, destination, port), None)
+        return frozenset(missing.values())
 
 
 def _counted_drops(network: NetworkSetup) -> Iterator[str]:

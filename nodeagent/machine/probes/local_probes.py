@@ -43,6 +43,7 @@ from nodeagent.machine.probes.protocol import (
     ContainerRun,
     HttpResponse,
     NetworkSetup,
+    NetworkTargets,
     Packet,
     PacketResult,
     Space,
@@ -281,10 +282,12 @@ class LocalProbes:
             raise HostError("resolve", name, getattr(error, "strerror", None) or error) from error
         return tuple(sorted({str(address[0]) for *_, address in entries}))
 
-    def run_container(self, timeout_s: float) -> ContainerRun | None:
+    def run_container(
+        self, timeout_s: float, targets: NetworkTargets | None = None
+    ) -> ContainerRun | None:
         probe = self._container_probe
-        if probe is None or probe.is_used:
-            probe = ContainerProbe()
+        if probe is None or probe.is_used or targets is not None:
+            probe = ContainerProbe(targets)
         return probe.result(timeout_s * self.timeout_factor)
 
     def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:

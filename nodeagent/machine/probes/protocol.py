@@ -90,21 +90,22 @@ class NetworkSetup:
     bridges: Mapping[str, str]  # this machine's address on each, likewise
     rules: Mapping[str, str]  # firewall rules, by the command that loads them
     other_interfaces: Sequence[str] = ()  # their names, which rules may refer to
+    settings: Mapping[str, str] = field(default_factory=dict)  # sysctls, by paths below /proc/sys/
     # Only for `probe_paths`:
     remote_address: str = ""  # the address of one of those machines
-    settings: Mapping[str, str] = field(default_factory=dict)  # sysctls, by paths below /proc/sys/
     paths: Sequence[NetworkPath] = ()
 
 
 @frozen_dataclass
 class Packet:
-    """The first packet of a connection to or from this machine itself."""
+    """The first packet of a connection to, from or through this machine."""
 
     protocol: str  # tcp | udp
     port: int  # of the destination
     source: str
     destination: str
-    bridge: str = ""  # by which it arrives from a container; "": it is another machine's
+    bridge: str = ""  # by which it arrives from a container, or `lo`; "": it is another machine's
+    is_forwarded: bool = False  # it leads from a container to another machine
 
 
 @frozen_dataclass
@@ -116,9 +117,22 @@ class PacketResult:
     dropped_after: Sequence[frozenset[Packet]] = ()  # for each attempt, until nothing is dropped
 
 
+@frozen_dataclass
+class NetworkTargets:
+    """What a test container has to reach from the default bridge; "" is left out."""
+
+    name: str = ""  # to resolve
+    peer: str = ""  # the address of another machine
+    port: int = 0  # a TCP port that is open there
+
+
+# The exit codes of a test container that could not signal its child, or reach a target.
+NO_SIGNAL, NO_NAME, NO_PEER = 101, 102, 103
+
+
 @frozen_dataclass(kw_only=True)
 class ContainerRun:
-    """The last stage that a container running `true` has reached."""
+    """The last stage that a test container has reached."""
 
     stage: str  # create | start | end
     is_late: bool = False  # the Engine has not finished that stage in time
@@ -202,9 +216,12 @@ class Probes(Protocol):
     def addresses(self, name: str) -> tuple[str, ...]:
         """Return a name's IPv4 addresses from the system's resolver; raises HostError if none."""
 
-    def run_container(self, timeout_s: float) -> ContainerRun | None:
+    def run_container(
+        self, timeout_s: float, targets: NetworkTargets | None = None
+    ) -> ContainerRun | None:
         """Run a container without an image, which has PROBE_LABEL and is removed when it ends.
 
+        It signals a child process. Only with `targets` it has a network, and then tries them.
         Returns None without root, and while the Engine's unit is not active.
         """
 

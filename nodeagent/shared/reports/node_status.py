@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
+from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph, wrap_row
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Files
@@ -26,6 +26,7 @@ START = (
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Step = Mapping[str, Any]  # one of its `steps`
 MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # shown on a healthy node
+FAILURE_CODES = ("step-retried", "self-test-failed")  # of steps that count as done anyway
 STATE_SYMBOLS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",
@@ -105,7 +106,7 @@ def status_text(
     shown = steps if with_all_steps else _steps_that_matter(status)
     name_width = max(map(len, shown), default=0)
     for name, step in shown.items():
-        state = "failing" if step.get("code") == "step-retried" else step["state"]
+        state = "failing" if step.get("code") in FAILURE_CODES else step["state"]
         head = f"  {STATE_SYMBOLS[state]:2}  {name:{name_width}}  "
         time = _time_of(step) if with_all_steps else ""
         lines += _step_lines(head, step, time, columns, fix_columns or columns)
@@ -149,7 +150,7 @@ def _steps_that_matter(status: Status) -> dict[str, Step]:
     is_healthy = status["state"] in ("ready", "paused") and not status.get("step")
     shown = {}
     for name, step in status["steps"].items():
-        if step["state"] == "held":
+        if step["state"] == "held" or step.get("code") == "self-test-due":
             continue
         if step["state"] != "done" or step.get("code") or (is_healthy and name in MAIN_STEPS):
             shown[name] = step
@@ -169,7 +170,11 @@ def _step_lines(head: str, step: Step, time: str, columns: int, fix_columns: int
     if step["state"] == "waiting":
         message = f"waiting for {message}"
     lines = wrap_row(head, message, time, columns)
-    if step["fix"]:
+    if step["fix"] and step["state"] == "done":  # commands, one on each line
+        lines.append(f"{' ' * len(head)}fix, as root:")
+        for command in step["fix"].splitlines():
+            lines += wrap_advice(command, fix_columns, " " * 8)
+    elif step["fix"]:
         lines += wrap_row(" " * len(head), f"fix: {step['fix']}", "", fix_columns)
     return lines
 

@@ -166,6 +166,7 @@ def ready(machines: list[Machine], timeout_s: float = READY_TIMEOUT_S) -> Iterat
         for machine in machines:
             machine.boot()
         wait_ready(machines, timeout_s)
+        assert_containers_work(machines)
         yield machines
     finally:
         for machine in machines:
@@ -321,6 +322,14 @@ def wait_ready(machines: Iterable[Machine], timeout_s: float = READY_TIMEOUT_S) 
         except LabError:
             if len(done) == done_before:
                 raise
+
+
+def assert_containers_work(machines: Iterable[Machine]) -> None:
+    """Wait for the self-test of these ready nodes, unless their release has none."""
+    for machine in machines:
+        if "containers" in status(machine)["steps"]:
+            result = json.loads(machine.sh("nodeagent self-test --json", timeout_s=240))
+            assert not result["cause"], (machine.name, result)
 
 
 def wait_images_noted(machine: Machine) -> None:

@@ -76,6 +76,7 @@ class Site:
         self.user_data(addresses)
         self.boot(self.make(addresses))
         cluster.wait_ready(self.machines.values(), 400)
+        cluster.assert_containers_work(self.all)
 
     def add(self, name: str, address: str) -> Machine:
         """Boot one more machine from the last user-data; return it once it is ready."""

@@ -130,7 +130,7 @@ class FakeProbes:
             raise HostError("resolve", name, "Name or service not known")
         return self.name_addresses[name]
 
-    def run_container(self, timeout_s: float) -> ContainerRun | None:
+    def run_container(self, timeout_s: float, targets: object = None) -> ContainerRun | None:
         return self.container_run
 
     def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:

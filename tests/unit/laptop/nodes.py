@@ -19,7 +19,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
 from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
-from nodeagent.laptop.bootstrap import machine_facts
+from nodeagent.laptop.bootstrap import containers, machine_facts
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -213,6 +213,7 @@ class Shell:
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
             installer.STATUS_SCRIPT: lambda: node.status,
+            containers.SELF_TEST_SCRIPT: lambda: "{}",
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
         }

@@ -15,7 +15,7 @@ import yaml
 from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
 from nodeagent.laptop import user_data
-from nodeagent.laptop.bootstrap import start_over
+from nodeagent.laptop.bootstrap import containers, start_over
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -47,6 +47,7 @@ class Remote:
     has_another_key: bool = False
     installed: dict[str, str] = field(default_factory=dict)
     waits_for: list[str] = field(default_factory=list)  # its messages before it is ready
+    self_test: RemoteResult = RemoteResult(0, "{}", "")
     install_error: str = ""
     closed_ports: set[str] = field(default_factory=set)  # by a firewall, such as tcp/8300
 
@@ -156,6 +157,8 @@ class FakeShell:
             del remote.about["spec"]
             remote.waits_for.clear()
             return RemoteResult(0, "", "")
+        if command == containers.SELF_TEST_SCRIPT:
+            return remote.self_test
         assert command == installer.STATUS_SCRIPT
         waits = remote.waits_for
         message = waits.pop(0) if waits else "ready"

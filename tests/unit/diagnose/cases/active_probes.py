@@ -43,6 +43,9 @@ SHIM = "/usr/bin/containerd-shim-runc-v2"
 MDNS = "files mdns4_minimal [NOTFOUND=return] dns"
 
 CASES = (
+    Case("signals", "use.start", "may not signal each other", start(exit_code=101)),
+    Case("name", "use.network", "do not resolve a.b", {"try.container_network": {"name": "a.b"}}),
+    Case("peer", "use.network", "do not reach a:1", {"try.container_network": {"peer": "a:1"}}),
     Case("shim", "use.start", f"{SHIM} is not executable", program(SHIM, "not executable")),
     Case("no-shim", "use.start", f"{SHIM} is missing", program(SHIM, "missing")),
     Case(

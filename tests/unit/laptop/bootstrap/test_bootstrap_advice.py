@@ -6,6 +6,7 @@ A case makes the fault, and returns the text of the advice and what following th
 from __future__ import annotations
 
 import ast
+import json
 import re
 import traceback
 from collections.abc import Callable
@@ -15,20 +16,32 @@ import pytest
 import yaml
 
 from nodeagent.core.errors import NodeagentError
+from nodeagent.laptop.bootstrap import containers
 from nodeagent.laptop.machines import machine_list
 from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.restore_source import open_local_file
 from tests.unit.fakes import PKI
 from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, a_machine, rig, spec_of
 
 SERVER, WORKER, THIRD = "203.0.113.1", "203.0.113.2", "203.0.113.3"
 PUBLIC_LIST = f"server1 {SERVER}\nworker1 {WORKER}\n"
+BLOCKED = {"cause": "the firewall drops DNS", "fix": ["open 53"]}
 Follow = Callable[[Rig, str], object]  # gets the refusal's message
 Fault = Callable[[Rig], object]
 
 
 def worker(**about: object) -> Fault:
     return lambda lab: lab.shell.remotes[WORKER].about.update(about)
+
+
+def self_test(result: object) -> Fault:
+    answer = RemoteResult(0, json.dumps(result), "")
+    return lambda lab: setattr(lab.shell.remotes[WORKER], "self_test", answer)
+
+
+def check_self_tests(lab: Rig) -> None:
+    containers.check_self_tests(lab.shell, machine_list.parse_lines(lab.text, lab.servers), print)
 
 
 def listing(text: str) -> Fault:
@@ -342,6 +355,21 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         lambda lab: setattr(lab.shell.remotes[WORKER], "has_another_key", True),
         "ssh-keygen -R",
         forget_key,
+    ),
+    "local-firewall": (
+        worker(has_firewall=True, **BLOCKED),
+        "worker1: the firewall drops DNS\n  To fix it, run as root on that machine:\n    open 53\n",
+        then(worker(cause="")),
+    ),
+    "local-firewall-on-purpose": (
+        worker(has_firewall=True, **BLOCKED),
+        "add host.net.firewall to diagnose.mute",
+        then(owners("diagnose: {mute: [host.net.firewall]}")),
+    ),
+    "self-test": (
+        each(self_test(BLOCKED), running, check_self_tests),
+        "worker1: the firewall drops DNS\n  To fix it, run as root on that machine:\n    open 53\n",
+        then(each(self_test({}), check_self_tests)),
     ),
     "not-user-data": (
         lambda lab: lab.files.write(Path("demo/worker.yaml"), "mine", 0o600),
