@@ -32,9 +32,10 @@ from nodeagent.laptop.services import PATIENCE_S, RemoteServices, ServicesDown
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
-from nodeagent.laptop.ssh.installer import NodeStatus, failure_cause
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S
+from nodeagent.laptop.ssh.readiness import NodeStatus
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import threads
@@ -273,7 +274,7 @@ class Maintenance:
     def watch_status(self, machine: Target, *, may_reboot: bool) -> Iterator[NodeStatus]:
         """As `SshInstaller.watch_status`, for the node that is out of service."""
         was_waiting = False
-        for status in self.cluster.installer.watch_status(machine, self.timeout_s):
+        for status in self.cluster.watcher.watch_status(machine, self.timeout_s):
             is_waiting = bool(self._session) and LEGACY_WAIT in status.message
             if is_waiting and not was_waiting:
                 with contextlib.suppress(LoginError):  # a reboot may close the connection first
@@ -471,7 +472,7 @@ class Maintenance:
             return
         with contextlib.suppress(NodeagentError, KeyboardInterrupt):
             has_ended = has_acted and isinstance(error, RefusedError)
-            is_back = has_ended and self.cluster.installer.read_status(machine).state == "ready"
+            is_back = has_ended and self.cluster.watcher.read_status(machine).state == "ready"
             if is_back or not has_acted:
                 self._undrain(machine)
                 if not has_acted and self._earlier_ids is not None:

@@ -22,7 +22,7 @@ from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
-from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.inspector import SshInspector
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -78,7 +78,7 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             f"{old.name} is the only server, so a new one needs the cluster's backup: {restore}"
         )
     if old.login[1:] != new.login[1:]:
-        answers = cluster.installer.inspect_reachable([old])
+        answers = cluster.inspector.inspect_reachable([old])
         if any(facts.is_node for facts in answers.values()):
             raise RefusedError(
                 f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it: "
@@ -91,8 +91,8 @@ def _inspect(cluster: RemoteCluster, new: Target, *, waits: bool = True) -> Mach
     shell = CheckedShell(cluster.client, cluster.directory, cluster.say, accepts_new_machines=True)
     shell.add_targets([new])
     try:
-        installer = SshInstaller(shell, cluster.clock, cluster.say)
-        return installer.inspect_all([new], waits=waits)[new.name]
+        inspector = SshInspector(shell, cluster.clock, cluster.say)
+        return inspector.inspect_all([new], waits=waits)[new.name]
     except HostKeyMismatch:
         return None
 

@@ -9,7 +9,7 @@ from nodeagent.core.errors import Exit, HostError, Problem, SpecError
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.installer import failure_cause
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE, parse_variables

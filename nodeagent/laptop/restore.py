@@ -161,7 +161,7 @@ class ClusterRestore:
                 "none of the machines is a server: choose the servers with --servers NAME,…"
             )
         self.bootstrap.shell.add_targets(targets)
-        facts = self.bootstrap.installer.inspect_all(targets, waits=not self.request.is_plan)
+        facts = self.bootstrap.inspector.inspect_all(targets, waits=not self.request.is_plan)
         preflight.check_machines(targets, facts)
         return facts
 
@@ -176,7 +176,7 @@ class ClusterRestore:
         if self.is_rehearsal or not listed:
             return
         self.bootstrap.say("Asking whether the former servers still run.")
-        answers = self.bootstrap.installer.inspect_reachable(listed)
+        answers = self.bootstrap.inspector.inspect_reachable(listed)
         for server in listed:
             if server.name in answers and answers[server.name].is_node:
                 rehearsal = shlex.join([*self.command, *self.selection.words, "--rehearse"])

@@ -13,7 +13,7 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.installer import failure_cause
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import (
     SCRIPT_TIMEOUT_S,
 )

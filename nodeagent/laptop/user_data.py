@@ -14,11 +14,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import io
 import itertools
 import json
 import posixpath
 import re
-from collections.abc import Iterator, Sequence
+import tarfile
+from collections.abc import Iterable, Iterator, Sequence
 from importlib import resources
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -250,6 +252,19 @@ def parse_files(user_data: str) -> tuple[StagedFile, ...]:
     if not files:
         raise ValueError("it has no files of nodeagent")
     return tuple(files)
+
+
+def tar_archive(files: Iterable[StagedFile]) -> Secret:
+    """Return a tar archive of these files, decoded as Latin-1 so that it fits in a Secret."""
+    with io.BytesIO() as buffer:
+        with tarfile.TarFile(fileobj=buffer, mode="w") as archive:
+            for file in files:
+                content = file.text.encode("utf-8", "replace")
+                entry = tarfile.TarInfo(file.path.lstrip("/"))
+                entry.size = len(content)
+                entry.mode = file.mode
+                archive.addfile(entry, io.BytesIO(content))
+        return Secret(buffer.getvalue().decode("latin-1"))
 
 
 def _is_staged_path(path: str) -> bool:

@@ -120,7 +120,7 @@ class Adopter:
         if not machine_list.LOGIN.fullmatch(target.ssh):
             return LoginError("log in to", target.name, "it has no address")
         try:
-            return parse_facts(target.ssh, self.ssh.installer.ask(target, INSPECT_SCRIPT))
+            return parse_facts(target.ssh, self.ssh.inspector.ask(target, INSPECT_SCRIPT))
         except LoginError as error:
             return error
 
@@ -163,7 +163,7 @@ class Adopter:
                 if not member.facts.is_installed:
                     files = _files_to_install(survey, member, staged[member.target.role])
                     self.ssh.installer.install(member.target, files)
-            self.ssh.installer.wait_ready([member.target for member in group])
+            self.ssh.watcher.wait_ready([member.target for member in group])
         self.ssh.write_user_data(request.servers[0])
         self._write_directory(all_targets, request.servers[0])
         self.ssh.say("The nodes are ready.")

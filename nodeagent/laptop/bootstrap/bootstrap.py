@@ -45,7 +45,9 @@ from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import PLAN_ENDING, for_new_node
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
-from nodeagent.laptop.ssh.installer import NotReady, SshInstaller
+from nodeagent.laptop.ssh.inspector import SshInspector
+from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.readiness import NotReady, StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server
 from nodeagent.laptop.user_data import parse_files
@@ -123,9 +125,17 @@ class Bootstrap:
         return CheckedShell(self.client, self.directory, self.say, accepts_new_machines=True)
 
     @cached_property
-    def installer(self) -> SshInstaller:
+    def inspector(self) -> SshInspector:
+        return SshInspector(self.shell, self.clock, self.say)
+
+    @cached_property
+    def watcher(self) -> StatusWatcher:
         reword = partial(for_new_node, self.directory)
-        return SshInstaller(self.shell, self.clock, self.say, reword)
+        return StatusWatcher(self.shell, self.clock, self.say, reword)
+
+    @cached_property
+    def installer(self) -> SshInstaller:
+        return SshInstaller(self.shell, self.clock, self.say, self.watcher)
 
     @cached_property
     def node_files(self) -> NodeFiles:
@@ -151,12 +161,12 @@ class Bootstrap:
         if self._start_over(request, targets, facts):
             if request.is_plan:
                 return False
-            facts = self.installer.inspect_all(targets)
+            facts = self.inspector.inspect_all(targets)
             requested_names = set(facts)
         request = replace(request, targets=self._with_roles(targets, facts))
         nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
-        check_which_cluster(self.directory, self.installer, request, facts, running_servers)
+        check_which_cluster(self.directory, self.inspector, request, facts, running_servers)
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
@@ -196,7 +206,7 @@ class Bootstrap:
     def _inspect(self, request: BootstrapRequest) -> tuple[Sequence[Target], FactsByName]:
         """Return the listed nodes to join followed by the request's machines, and their facts."""
         self.shell.add_targets(request.targets)
-        facts = self.installer.inspect_all(request.targets, waits=not request.is_plan)
+        facts = self.inspector.inspect_all(request.targets, waits=not request.is_plan)
         targets = (*self._find_listed_nodes(request, facts), *request.targets)
         preflight.check_machines(targets, facts)
         preflight.check_rehearsal(targets, facts, is_rehearsal=self.directory.is_rehearsal())
@@ -223,7 +233,7 @@ class Bootstrap:
         trial = replace(request, targets=self._with_roles(targets, facts), is_plan=True)
         replace(self, say=lambda _line: None)._make_nodes(trial, as_new, [])
         request.confirm("Start over?")
-        if start_over.reset_nodes(self.installer, nodes):
+        if start_over.reset_nodes(self.inspector, nodes):
             return True
         self.say("It has just formed its Swarm, so nothing starts over.")
         return False
@@ -237,9 +247,9 @@ class Bootstrap:
     def _wait_ready(self, request: BootstrapRequest, targets: Sequence[Target]) -> None:
         """Wait for these nodes; raises NotReady, with advice on how to change the settings."""
         try:
-            self.installer.wait_ready(targets)
+            self.watcher.wait_ready(targets)
         except NotReady as error:
-            facts = self.installer.inspect_reachable(request.targets)
+            facts = self.inspector.inspect_reachable(request.targets)
             if self._can_start_over(request, request.targets, facts):
                 raise start_over.with_advice(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
@@ -256,7 +266,7 @@ class Bootstrap:
         if request.source is not None or any(each.role == "server" for each in facts.values()):
             return []
         others = not_among(self.directory.machines(), request.targets)
-        answers = self.installer.inspect_reachable(others)
+        answers = self.inspector.inspect_reachable(others)
         nodes = [other for other in others if other.name in answers and answers[other.name].is_node]
         if any(answers[node.name].role == "server" for node in nodes):
             facts |= {node.name: answers[node.name] for node in nodes}
@@ -327,7 +337,7 @@ class Bootstrap:
             self.say(line)
         for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):
             self.say(line)
-        containers.check_firewalls(self.installer, cluster, targets, facts)
+        containers.check_firewalls(self.inspector, cluster, targets, facts)
 
     def _describe_cluster(
         self, request: BootstrapRequest, cluster: Cluster, server: Target | None

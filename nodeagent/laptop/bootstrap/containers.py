@@ -11,7 +11,8 @@ from nodeagent.core.wrap_text import columns, fix_columns, wrap_paragraph
 from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.installer import SshInstaller, failure_cause
+from nodeagent.laptop.ssh.inspector import SshInspector
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import READY_TIMEOUT_S, in_parallel
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.ssh.remote_script import script_with_imports
@@ -25,7 +26,7 @@ FIREWALL_CHECK = Check("host.net.firewall", "host", "", lambda _facts: ())
 
 
 def check_firewalls(
-    installer: SshInstaller, cluster: Cluster, targets: Sequence[Target], facts: FactsByName
+    inspector: SshInspector, cluster: Cluster, targets: Sequence[Target], facts: FactsByName
 ) -> None:
     """Raise RefusedError if the firewall of a new machine would block its containers.
 
@@ -41,7 +42,7 @@ def check_firewalls(
     def examine(target: Target) -> None:
         program = firewall_on_node.find_blocked
         script = script_with_imports(program, target.address, uses_our_dns, gossip_port)
-        found = SelfTest.parse(installer.ask(target, script))
+        found = SelfTest.parse(inspector.ask(target, script))
         if found is not None and found.cause:
             failures[target.name] = found
 

@@ -20,8 +20,10 @@ from nodeagent.laptop.bootstrap.machine_facts import (
 from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
 from nodeagent.laptop.directory.records import not_among
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.installer import NotReady, SshInstaller, failure_cause
+from nodeagent.laptop.ssh.inspector import SshInspector
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, SCRIPT_TIMEOUT_S, in_parallel
+from nodeagent.laptop.ssh.readiness import NotReady
 from nodeagent.shared.consul_version import image_tag
 from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4
@@ -84,7 +86,7 @@ def changed_settings(
     return sorted(changed)
 
 
-def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
+def reset_nodes(inspector: SshInspector, nodes: Sequence[Target]) -> bool:
     """Reset these nodes; return False, with nothing changed, if one has just joined a Swarm.
 
     A node cannot join while its agent is stopped, so the nodes are inspected again after stopping
@@ -93,20 +95,20 @@ def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
 
     def tell_agents(command: str) -> None:
         def tell(node: Target) -> None:
-            installer.shell.run(node.ssh, AGENT_SCRIPT, command, timeout_s=2 * COMMAND_TIMEOUT_S)
+            inspector.shell.run(node.ssh, AGENT_SCRIPT, command, timeout_s=2 * COMMAND_TIMEOUT_S)
 
         in_parallel(tell, nodes)
 
     def reset(node: Target) -> None:
-        installer.say(Progress.of(node.name, "remove nodeagent, and keep the downloads"))
-        result = installer.shell.call(node.ssh, RESET_SCRIPT, timeout_s=SCRIPT_TIMEOUT_S)
+        inspector.say(Progress.of(node.name, "remove nodeagent, and keep the downloads"))
+        result = inspector.shell.call(node.ssh, RESET_SCRIPT, timeout_s=SCRIPT_TIMEOUT_S)
         if result.exit_code != 0:
             raise HostError("start over on", node.name, failure_cause(result), "run this again")
 
     are_unused = False
     try:
         tell_agents("stop")
-        are_unused = all(map(_has_no_cluster_data, installer.inspect_all(nodes).values()))
+        are_unused = all(map(_has_no_cluster_data, inspector.inspect_all(nodes).values()))
     finally:
         if not are_unused:
             tell_agents("start")

@@ -10,13 +10,13 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.inspector import SshInspector
 from nodeagent.shared.backups.restore_source import RestoreSource
 
 
 def check_which_cluster(
     directory: ClusterDirectory,
-    installer: SshInstaller,
+    inspector: SshInspector,
     request: BootstrapRequest,
     facts: FactsByName,
     running_servers: Sequence[Target],
@@ -32,7 +32,7 @@ def check_which_cluster(
         _check_directory_name(directory, new)
     if not running_servers:
         _check_listed_servers_are_gone(
-            directory, installer, request.targets, are_destroyed=request.are_destroyed
+            directory, inspector, request.targets, are_destroyed=request.are_destroyed
         )
 
 
@@ -66,7 +66,7 @@ def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Ta
 
 def _check_listed_servers_are_gone(
     directory: ClusterDirectory,
-    installer: SshInstaller,
+    inspector: SshInspector,
     targets: Sequence[Target],
     *,
     are_destroyed: bool,
@@ -77,7 +77,7 @@ def _check_listed_servers_are_gone(
     """
     logins = {target.login[1:] for target in targets}
     servers = [each for each in servers_among(directory.machines()) if each.login[1:] not in logins]
-    answers = installer.inspect_reachable(servers)
+    answers = inspector.inspect_reachable(servers)
     name = directory.cluster_name()
     for server in servers:
         if server.name in answers and answers[server.name].is_node:

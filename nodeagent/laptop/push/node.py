@@ -25,12 +25,9 @@ from nodeagent.laptop.push.serial import Push, changed_text
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.installer import (
-    failure_cause,
-    tar_archive,
-)
+from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import MAX_PARALLEL, SCRIPT_TIMEOUT_S
-from nodeagent.laptop.user_data import StagedFile
+from nodeagent.laptop.user_data import StagedFile, tar_archive
 from nodeagent.machine.ssh.login import RemoteResult
 
 UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec

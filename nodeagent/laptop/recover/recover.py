@@ -28,7 +28,7 @@ from nodeagent.laptop.recover.plan import Situation, Tasks
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
-from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
+from nodeagent.laptop.ssh.messages import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState, read_states, refuse_paused
 from nodeagent.laptop.status import ask_cluster_state
 from nodeagent.machine import polling
@@ -310,7 +310,7 @@ class Recovery:
             RemoteConsul(self.cluster, list(situation.servers)).transact(Op("delete", key))
         if situation.lost:
             self._record_lost_servers(situation)
-        self.cluster.installer.wait_ready(list(self.states))
+        self.cluster.watcher.wait_ready(list(self.states))
         self._wait_for_gossip()
         self._write_directory(situation, rollout)
 

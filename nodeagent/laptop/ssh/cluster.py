@@ -19,13 +19,16 @@ from nodeagent.core.errors import Exit, HostError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.installer import SshInstaller, relayed_line
+from nodeagent.laptop.ssh.inspector import SshInspector
+from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.messages import relayed_line
 from nodeagent.laptop.ssh.parallel import (
     CHANGE_TIMEOUT_S,
     COMMAND_TIMEOUT_S,
     HEAD_START_S,
     in_parallel,
 )
+from nodeagent.laptop.ssh.readiness import StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.protocols import Clock, RemoteShell
@@ -56,8 +59,16 @@ class RemoteCluster:
         return CheckedShell(self.client, self.directory, self.say_aside or self.say)
 
     @cached_property
+    def inspector(self) -> SshInspector:
+        return SshInspector(self.shell, self.clock, self.say)
+
+    @cached_property
+    def watcher(self) -> StatusWatcher:
+        return StatusWatcher(self.shell, self.clock, self.say)
+
+    @cached_property
     def installer(self) -> SshInstaller:
-        return SshInstaller(self.shell, self.clock, self.say)
+        return SshInstaller(self.shell, self.clock, self.say, self.watcher)
 
     @property
     def servers(self) -> list[Target]:

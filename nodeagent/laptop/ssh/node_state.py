@@ -15,8 +15,8 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error
-from nodeagent.laptop.ssh.installer import NodeStatus
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.readiness import NodeStatus
 from nodeagent.machine.docker.responses import (
     parse_swarm_node,
     parse_swarm_service,

@@ -27,7 +27,7 @@ from nodeagent.laptop.push import lock, serial
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import consul, installer, node_state, probe, shell
+from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness, shell
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.machine.model import Op
@@ -212,7 +212,7 @@ class Shell:
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
-            installer.STATUS_SCRIPT: lambda: node.status,
+            readiness.STATUS_SCRIPT: lambda: node.status,
             containers.SELF_TEST_SCRIPT: lambda: "{}",
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),

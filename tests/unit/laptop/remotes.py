@@ -21,7 +21,7 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
-from nodeagent.laptop.ssh import installer, probe
+from nodeagent.laptop.ssh import installer, probe, readiness
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -159,7 +159,7 @@ class FakeShell:
             return RemoteResult(0, "", "")
         if command == containers.SELF_TEST_SCRIPT:
             return remote.self_test
-        assert command == installer.STATUS_SCRIPT
+        assert command == readiness.STATUS_SCRIPT
         waits = remote.waits_for
         message = waits.pop(0) if waits else "ready"
         state, _, step = message.partition(":")[0].partition(" at ")

@@ -130,11 +130,11 @@ def test_machines_that_do_not_reach_each_other_are_not_reset() -> None:
 
 def test_the_agents_start_again_if_the_last_inspection_fails() -> None:
     told: list[str] = []
-    installer = Mock()
-    installer.shell.run = lambda _machine, _script, command, **_: told.append(command)
-    installer.inspect_all.side_effect = HostError("log in to", "worker1", "timeout")
+    inspector = Mock()
+    inspector.shell.run = lambda _machine, _script, command, **_: told.append(command)
+    inspector.inspect_all.side_effect = HostError("log in to", "worker1", "timeout")
     with pytest.raises(HostError):
-        start_over.reset_nodes(installer, [Mock()])
+        start_over.reset_nodes(inspector, [Mock()])
     assert told == ["stop", "start"]
 
 

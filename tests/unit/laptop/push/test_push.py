@@ -18,7 +18,7 @@ from nodeagent.core.errors import NodeagentError, RefusedError
 from nodeagent.laptop import maintenance, restic_credentials
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.services import ServicesDown
-from nodeagent.laptop.ssh.installer import STATUS_SCRIPT
+from nodeagent.laptop.ssh.readiness import STATUS_SCRIPT
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from tests.unit.laptop.cluster_model import BAD_OPTION, NEW_DIGEST, OLD_DIGEST, Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop

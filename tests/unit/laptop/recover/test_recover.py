@@ -25,7 +25,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, NoAnswer, RefusedError
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
-from nodeagent.laptop.ssh import installer
+from nodeagent.laptop.ssh import readiness
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.model import Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
@@ -80,7 +80,7 @@ class ShellToWorld(Shell):
 
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
         machine = self.world.machines[node.hostname]
-        if script == installer.STATUS_SCRIPT:
+        if script == readiness.STATUS_SCRIPT:
             message = make_rounds(self.world).get(machine.name, "")
             state = "waiting" if message else "ready"
             return json.dumps({"state": state, "sentence": message, "is_running": True})
