@@ -31,7 +31,7 @@ class Relay(NamedTuple):
     def run(self, arguments: argparse.Namespace) -> int:
         """Run the command on the nodes; `arguments` is `words` as parsed by this release."""
         from nodeagent.commands.secrets import confirm_forget
-        from nodeagent.laptop import relay
+        from nodeagent.laptop import consul, relay
         from nodeagent.laptop.status import describe_unlisted, find_server, find_unlisted_nodes
 
         command, words = arguments.command_name, list(self.words)
@@ -51,7 +51,7 @@ class Relay(NamedTuple):
 
         machine = machines[0] if self.node else find_server(cluster)[0]
         if command == "consul":
-            return relay.run_consul(cluster, machine, arguments.words)
+            return consul.run_consul(cluster, machine, arguments.words)
         if command == "timeline" and not (self.node or arguments.cluster or arguments.boot):
             words.append("--cluster")
         if subcommand == "forget":  # the server has no terminal on which to ask
