@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +10,16 @@ from nodeagent.commands.cluster_argument import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
-    open_cluster,
 )
 from nodeagent.commands.messages import say
+from nodeagent.commands.on_server import (
+    add_relay_options,
+    end_with_relay,
+    question_for,
+    relay_to_server,
+)
 from nodeagent.commands.parser import add_command
-from nodeagent.commands.restore import add_relay_options, end_with_relay, question_for
 from nodeagent.core.errors import Exit, UsageError
-from nodeagent.machine.terminal import can_ask
 
 
 def add_to(commands: Any) -> None:
@@ -41,11 +43,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Return the exit code; raises UsageError, RefusedError and HostError."""
     word = arguments.directory
     if not arguments.called and is_cluster_directory(Path(word)):
-        from nodeagent.laptop import restore
-
         words = [*["--plan"] * arguments.plan, "--", "-", arguments.service, arguments.node]
-        answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-        return restore.relay(open_cluster(Path(word)), "move", words, answers)
+        return relay_to_server(arguments, "move", words)
     if not is_node():
         raise not_a_cluster_error(Path(word))
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import sys
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,14 +13,18 @@ from nodeagent.commands.cluster_argument import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
-    open_cluster,
     refuse_options,
 )
 from nodeagent.commands.messages import say, say_on_stderr
+from nodeagent.commands.on_server import (
+    add_relay_options,
+    end_with_relay,
+    question_for,
+    relay_to_server,
+)
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError
-from nodeagent.machine.standard_streams import interruptions
-from nodeagent.machine.terminal import can_ask, confirm
+from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
     from nodeagent.shared.backups.choice import Selection
@@ -87,29 +89,6 @@ def add_to(commands: Any) -> None:
     parser.set_defaults(only_reads=_only_lists)
 
 
-def add_relay_options(parser: argparse.ArgumentParser) -> None:
-    """Add the hidden options with which the user's computer relays a command to a server.
-
-    `--directory` is the cluster directory as the user typed it, and `--ask` means that the user has
-    a terminal.
-    """
-    parser.add_argument(
-        "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
-    )
-    parser.add_argument("--ask", action="store_true", help=argparse.SUPPRESS)
-
-
-def question_for(arguments: argparse.Namespace) -> Callable[[str], None]:
-    """Return the function that asks the user, and raises RefusedError unless they confirm."""
-    return _ask_over_ssh if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
-
-
-def end_with_relay(arguments: argparse.Namespace) -> None:
-    """End a relayed command when the user interrupts it, so that it does not keep its lock."""
-    if arguments.called and interruptions.is_active:
-        interruptions.watch_output()
-
-
 def _only_lists(arguments: argparse.Namespace) -> bool:
     word = arguments.directory
     has_subject = arguments.what or (word and not is_cluster_directory(Path(word)))
@@ -171,8 +150,6 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
 
 
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
-    from nodeagent.laptop import restore
-
     _check_subject(arguments, arguments.what, selection)
     words = selection.words
     for option, value in {"--node": arguments.node, "--as": arguments.new_name}.items():
@@ -181,8 +158,7 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += ["--backup-first"] * arguments.backup_first
     words += [arguments.what] if arguments.what else []
-    answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-    return restore.relay(open_cluster(Path(arguments.directory)), "restore", words, answers)
+    return relay_to_server(arguments, "restore", words)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -219,13 +195,6 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
         local.spec, local.host, local.tools, request, say, question_for(arguments)
     ).run()
     return Exit.OK
-
-
-def _ask_over_ssh(question: str) -> None:
-    """Ask through SSH: the user's terminal is standard input, and shows only whole lines."""
-    say(f"{question} [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise RefusedError("the answer was not yes, so nothing was changed")
 
 
 def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory: str) -> None:

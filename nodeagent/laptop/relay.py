@@ -8,14 +8,19 @@ from functools import partial
 from typing import IO
 
 from nodeagent.core import paths, wrap_text
-from nodeagent.core.errors import Exit, HostError
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
+    RUN_NODEAGENT,
+    NoMachineAnswers,
     RemoteCluster,
     describe_error,
+    follow_command,
     may_have_begun,
     run_command,
 )
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.status import find_server
 from nodeagent.machine.process.command_output import copy_output
 
 # $1 is the width of this computer's terminal.
@@ -64,4 +69,29 @@ def run_on_each(
             exit_code = answer.exit_code
         else:
             cluster.say(f"{machine.name}: {state}")
+    return exit_code
+
+
+def run_on_server(
+    cluster: RemoteCluster, subcommand: str, words: Sequence[str], answers: IO[bytes] | None
+) -> int:
+    """Run `restore` or `move` on a server, and return its exit code.
+
+    The confirmation is read from `answers`.
+    """
+    try:
+        server, _ = find_server(cluster)
+    except NoMachineAnswers as error:
+        command = cluster.directory.command("restore", "--machines", "FILE")
+        error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
+        raise
+    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
+    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
+    if exit_code == Exit.USAGE:
+        known = cluster.shell.call(
+            server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
+        )
+        if known.exit_code != 0:
+            upgrade = cluster.directory.command("push", "--upgrade")
+            raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
     return exit_code

@@ -1,7 +1,6 @@
-"""`nodeagent restore` on your computer.
+"""`nodeagent restore --machines`, which restores a whole cluster from your computer.
 
-In a running cluster, a server does the restore, and this module only relays the command. A whole
-cluster is restored by `bootstrap`, once the backups have been chosen. To choose them, the first new
+`bootstrap` does the restore, once the backups have been chosen. To choose them, the first new
 server reads the storage. Only restic is installed on that server until the choice is made.
 """
 
@@ -13,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import IO
 
 import yaml
 
@@ -31,14 +29,6 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
-from nodeagent.laptop.ssh.cluster import (
-    RUN_NODEAGENT,
-    NoMachineAnswers,
-    RemoteCluster,
-    follow_command,
-)
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
-from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents
@@ -61,31 +51,6 @@ REHEARSAL_WARNING = (
 )
 # A server keeps the backup under its SHA-256 during the restore, and among its backups afterwards.
 READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS}/*"$2" 2>&-'
-
-
-def relay(
-    cluster: RemoteCluster, subcommand: str, words: Sequence[str], answers: IO[bytes] | None
-) -> int:
-    """Run `restore` or `move` on a server, and return its exit code.
-
-    The confirmation is read from `answers`.
-    """
-    try:
-        server, _ = find_server(cluster)
-    except NoMachineAnswers as error:
-        command = cluster.directory.command("restore", "--machines", "FILE")
-        error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
-        raise
-    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
-    if exit_code == Exit.USAGE:
-        known = cluster.shell.call(
-            server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
-        )
-        if known.exit_code != 0:
-            upgrade = cluster.directory.command("push", "--upgrade")
-            raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
-    return exit_code
 
 
 @frozen_dataclass
