@@ -12,17 +12,19 @@ from collections.abc import Iterator
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.diagnose import agent, classic, cloud_init, collect, judge, steps
+from nodeagent.diagnose import agent, cloud_init, collect, judge, steps
 from nodeagent.diagnose.baseline import baseline
 from nodeagent.diagnose.collect import RUN, SPEC, FactSource
 from nodeagent.diagnose.consul import agent as consul_agent
 from nodeagent.diagnose.consul import cluster, facts, services
+from nodeagent.diagnose.engine import classic as classic_engine
 from nodeagent.diagnose.engine import containers, daemon, daemon_json, data_root, network
 from nodeagent.diagnose.engine import facts as engine_facts
 from nodeagent.diagnose.host import clock, databases, disks, identity, kernel, memory, packages
 from nodeagent.diagnose.limits import limits
 from nodeagent.diagnose.network import address, dns, firewall, peers, ports, routes, rules
 from nodeagent.diagnose.services import connections, spread, tasks
+from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
 from nodeagent.diagnose.units import facts as units_facts
 from nodeagent.diagnose.units import units
@@ -86,7 +88,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     data_root.UNRESTARTED,
     engine_facts.OPTIONS_FILE,
     engine_facts.APPLIED_OPTIONS,
-    classic.CLASSIC_PORT,
+    classic_engine.CLASSIC_PORT,
     daemon.PING,
     network.CHAINS,
     network.OTHER_CHAINS,
@@ -100,7 +102,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     membership.SWARM_MANAGERS,
     membership.SWARM_RECORD,
     nodes.SWARM_NODES,
-    classic.SWARM_CONTAINERS,
+    classic_swarm.SWARM_CONTAINERS,
     overlay.OVERLAY,
     overlay.UNKNOWN_TASKS,
     data.LOCAL_DATA,
@@ -205,16 +207,16 @@ CHECKS: tuple[Check, ...] = (
     *services.CHECKS,
     *daemon_json.CHECKS,
     *daemon.CHECKS,
-    *classic.PORT_CHECKS,
+    *classic_engine.PORT_CHECKS,
     *daemon.SOCKET_CHECKS,
-    *classic.STORE_CHECKS,
+    *classic_engine.STORE_CHECKS,
     *daemon.STORAGE_CHECKS,
     *network.CHECKS,
     *containers.CHECKS,
     *membership.CHECKS,
     *nodes.CHECKS,
     *overlay.CHECKS,
-    *classic.SWARM_CHECKS,
+    *classic_swarm.CHECKS,
     *overlay.NAME_CHECKS,
     *data.CHECKS,
     *agent.CHECKS,

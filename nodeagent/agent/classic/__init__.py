@@ -7,5 +7,6 @@ The rest of the agent uses this folder in these places:
 - `bake`, `leave` and `reset` install or remove its containers and files.
 - docker.service runs cluster_store.py before each start, through the command `before-engine`.
 
-machine/classic.py contains its adapters, and diagnose/classic.py its checks.
+machine/classic.py contains its adapters. Its checks are in diagnose/engine/classic.py and
+diagnose/swarm/classic.py.
 """

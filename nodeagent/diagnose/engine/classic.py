@@ -1,4 +1,4 @@
-"""The checks that only a classic Swarm needs: its containers, TLS port and cluster store."""
+"""Checks what connects an Engine to a classic Swarm: its drop-in, TLS port and cluster store."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TypedDict
 
-from nodeagent.agent.classic import classic_swarm
-from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import shorten
-from nodeagent.diagnose.collect import CLOCK, MODE, Context, FactSource
+from nodeagent.diagnose.collect import CLOCK, Context, FactSource
 from nodeagent.diagnose.engine.facts import (
     BROKEN_WITHOUT_SWARM,
     ENGINE_SERVICE,
@@ -25,85 +23,13 @@ from nodeagent.diagnose.engine.facts import (
     log_line_time,
     running_options,
 )
-from nodeagent.diagnose.network.address import INTERFACES
-from nodeagent.diagnose.steps import StepFilter, step_finding, step_findings
-from nodeagent.diagnose.swarm.membership import SWARM_RECORD
-from nodeagent.diagnose.units.facts import read_process
+from nodeagent.diagnose.steps import StepFilter, step_findings
 from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check
-from nodeagent.shared.fixes import restarts, safe
+from nodeagent.shared.fixes import safe
 
-# -- Swarm containers and registration
-
-SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"
-
-
-class SwarmContainer(TypedDict):
-    pid: int
-    process: str  # its state: see ProcessFacts in units/facts.py
-
-
-def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
-    """Return a classic Swarm's own containers by name, without those that do not exist."""
-    if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
-        return {}
-    containers: dict[str, SwarmContainer] = {}
-    for name in (classic_swarm.JOIN_CONTAINER, classic_swarm.MANAGER_CONTAINER):
-        answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
-        if answer.status != 404:
-            pid = answer.body["State"]["Pid"]
-            containers[name] = {"pid": pid, "process": read_process(context, pid)["state"]}
-    return containers
-
-
-SWARM_CONTAINERS = FactSource("swarm.containers", _classic_containers)
-
-
-def _check_containers(facts: Facts) -> Iterator[Finding]:
-    """Find containers of a classic Swarm that do not run, or that a signal has stopped.
-
-    The step `swarm` reports the former. It cannot see the latter, which the Engine shows as
-    running.
-    """
-    for name, container in sorted(facts[SWARM_CONTAINERS].items()):
-        if container.get("process") == "T":
-            yield failure(
-                cause=f"{name} is stopped by a signal: it exists but does not answer",
-                evidence=(f"/proc/{container['pid']}/stat: state T",),
-                fix=(safe(f"kill -CONT {int(container['pid'])}"),),
-                explains=BROKEN_WITHOUT_SWARM,
-            )
-    not_running = step_finding(
-        facts, "swarm", ("container-not-running",), BROKEN_WITHOUT_SWARM, is_broken=True
-    )
-    if not_running:
-        yield not_running
-
-
-def _check_registration(facts: Facts) -> Iterator[Finding]:
-    """Find that Consul does not list this Engine, or that the Swarm has no primary manager."""
-    record = facts[SWARM_RECORD]
-    own_address = facts[INTERFACES]["address"]
-    if facts[MODE] != "classic" or "registered" not in record:
-        return
-    engines = record["registered"].split()  # ip:port of each
-    own_engines = [engine for engine in engines if engine.startswith(f"{own_address}:")]
-    if own_address and not own_engines:
-        yield failure(
-            cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
-            evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(restarts(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.JOIN_CONTAINER}"),),
-        )
-    if not record.get("primary"):
-        yield failure(
-            cause="the Swarm has no primary manager: nobody has its lock in Consul",
-            evidence=("docker/swarm/leader is empty",),
-            fix=(restarts(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.MANAGER_CONTAINER}"),),
-        )
-
-
-# -- Drop-in and TLS port
+RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over
 
 
 class ClassicPort(TypedDict, total=False):
@@ -195,11 +121,6 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
         yield replace(finding, evidence=(*finding.evidence, files))
 
 
-# -- Cluster store
-
-RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over
-
-
 def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
     """Find why the Engine of a classic Swarm cannot reach its cluster store in Consul.
 
@@ -249,16 +170,6 @@ def _check_recent_store_failure(facts: Facts) -> Iterator[Finding]:
                 explains=BROKEN_WITHOUT_SWARM,
             )
             return
-
-
-SWARM_CHECKS = (
-    post_startup_check(
-        "swarm.containers", "swarm", "a classic Swarm's containers run", _check_containers
-    ),
-    post_startup_check(
-        "swarm.registered", "swarm", "a classic Swarm lists this node", _check_registration
-    ),
-)
 
 
 PORT_CHECKS = (
