@@ -2,7 +2,7 @@
 
 A service is up when its update has finished, and the same tasks of its current spec have been
 running for `STABLE_S`. The Swarm reports a task as running only after its health check has passed,
-and replaces the task when the check fails. Jobs are ignored.
+and replaces the task when the check fails. A job is never up: it has a result instead.
 
 A slot is the history of one replica, the oldest task first: see `SwarmListing.slots_of`.
 """
@@ -34,6 +34,7 @@ MAX_SKEW_S = 10.0  # a timestamp that is further in the future says nothing abou
 POLL_S = 1.0
 
 Slot = Sequence[SwarmTask]
+JobState = Literal["running", "succeeded", "failed"]
 
 
 @frozen_dataclass
@@ -199,6 +200,27 @@ def _judge_lacking(swarm: SwarmListing, service: SwarmService, slots: list[Slot]
 
 def _describe(task: SwarmTask) -> str:
     return safe_line(task.error) or "its task has exited"
+
+
+# -- The result of a job
+
+
+def has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:
+    """Whether a job's last run, which has these tasks, has completed for each replica or node."""
+    completed = [task for task in tasks if task.state == "complete"]
+    if not job.is_global:
+        return len(completed) >= job.replicas
+    return bool(tasks) and {each.node_id for each in tasks} == {each.node_id for each in completed}
+
+
+def job_result(job: SwarmService, tasks: Sequence[SwarmTask]) -> tuple[JobState, str]:
+    """Return the state of a job's last run, and the last error of its tasks."""
+    if has_succeeded(job, tasks):
+        return "succeeded", ""
+    error = next((safe_line(task.error) for task in reversed(tasks) if task.error), "")
+    if not tasks or any(task.is_active for task in tasks):
+        return "running", error
+    return "failed", error or "its task was stopped"
 
 
 # -- Programs that exit with 0

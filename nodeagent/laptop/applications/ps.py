@@ -18,7 +18,7 @@ from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_source_of
 from nodeagent.shared.records.kv_keys import keys_of, records_below
 from nodeagent.shared.records.volume_records import RepositoryRecord
-from nodeagent.shared.service_state import Ages, may_complete, state_of
+from nodeagent.shared.service_state import Ages, job_result, may_complete, state_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.judge import find_live_copy
 from nodeagent.shared.volumes.locations import Locations
@@ -40,7 +40,7 @@ class ServiceRow:
     name: str
     stack: str
     is_job: bool
-    state: str  # that of a `ServiceState`; for a job: running | succeeded | failed
+    state: str  # that of a `ServiceState`, or a `JobState`
     reason: str
     running: int
     completed: int  # of a job's last run
@@ -116,9 +116,9 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
     tasks = swarm.tasks_of(service)
     running = list(filter(swarm.is_running, tasks))
     completed = [task for task in tasks if service.is_job and task.state == "complete"]
-    wanted = _wanted_tasks(swarm, service, tasks)
+    state: str
     if service.is_job:
-        state, reason = _job_result(tasks, has_succeeded=len(completed) >= wanted)
+        state, reason = job_result(service, tasks)
     else:
         judged = state_of(swarm, service, ages)
         state, reason = judged.state, judged.reason or _failed_update(service)
@@ -133,7 +133,7 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
         reason=reason,
         running=len(running),
         completed=len(completed),
-        wanted=wanted,
+        wanted=_wanted_tasks(swarm, service, tasks),
         restarts=sum(_has_just_failed(service, task, ages) for task in replaced),
         image=service.template.image,
         nodes=sorted({swarm.node_of(task).name for task in running + completed}),
@@ -152,16 +152,6 @@ def _wanted_tasks(swarm: SwarmListing, service: SwarmService, tasks: Sequence[Sw
     active = [node for node in present if node.availability == "active"]
     ids = {node.id for node in active if meets_constraints(service.template, node)}
     return len(ids | {task.node_id for task in tasks if swarm.is_running(task)})  # on paused nodes
-
-
-def _job_result(tasks: Sequence[SwarmTask], *, has_succeeded: bool) -> tuple[str, str]:
-    """Return the state of a job's last run, and the last error of its tasks."""
-    if has_succeeded:
-        return "succeeded", ""
-    error = next((safe_line(task.error) for task in reversed(tasks) if task.error), "")
-    if not tasks or any(task.is_active for task in tasks):
-        return "running", error
-    return "failed", error or "its task was stopped"
 
 
 def _failed_update(service: SwarmService) -> str:

@@ -13,7 +13,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.laptop.deploy.specs import Condition
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.service_state import ServiceState, may_complete
+from nodeagent.shared.service_state import ServiceState, has_succeeded, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
 
 # How long a service may keep failing. Tasks that exit may need another service, so their time
@@ -146,7 +146,7 @@ class StackRollout:
             != service.template.container
         ):
             return ServiceOutcome(name, "failed", "another command has changed it meanwhile")
-        if state is None and _has_succeeded(service, tasks):
+        if state is None and has_succeeded(service, tasks):
             return ServiceOutcome(name, "done", "succeeded")
         if state and not state.is_awaited:
             return ServiceOutcome(name, "done", state.reason or "up")
@@ -162,13 +162,6 @@ class StackRollout:
         if state and state.state == "failing":
             return ServiceOutcome(name, "troubled", reason or state.reason, failure)
         return ServiceOutcome(name, "starting", reason or _progress(service, tasks, state), failure)
-
-
-def _has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:
-    completed = [task for task in tasks if task.state == "complete"]
-    if not job.is_global:
-        return len(completed) >= job.replicas
-    return bool(tasks) and {each.node_id for each in tasks} == {each.node_id for each in completed}
 
 
 def _progress(service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None) -> str:
