@@ -226,27 +226,34 @@ class VolumePlanner:
 
     def _restores_by_node(self, service: SwarmService) -> Iterator[VolumeRestore]:
         """Yield a restore of the service's volumes for each node that last had them."""
+        for repository, node in self._homes_to_restore(service).items():
+            known = backup_volumes.active_names(self.records.repositories, repository)
+            shared = self.records.shared_storage(node or _node_of(repository))
+            volumes = backup_volumes.of_service(service, {*known, *self.subject.volumes}, shared)
+            yield VolumeRestore("", self.now, volumes, (service.name,), repository, node)
+
+    def _homes_to_restore(self, service: SwarmService) -> dict[str, str]:
+        """Return {repository: node} for the copies of a service's data that the request covers.
+
+        If the service waits for lost copies, its other copies are restored only with --at.
+        """
         awaited = [
             each
             for each in self.records.restores
             if each.is_unfinished and each.is_awaited and service.name in each.services
         ]
         homes = {each.repository: each.node for each in awaited}
-        if not homes or (self.request.selection.at and not backup_volumes.is_single(service)):
-            present = self._present_homes(service)
-            homes = {
-                name: node for name, node in present.items() if node not in homes.values()
-            } | homes
-        is_subject = any(each.name == service.name for each in self.subject.services)
         if backup_volumes.is_single(service):
-            homes = dict(list(homes.items())[:1]) or {"": ""}
-        elif is_subject and self.request.kind != "stack":
-            homes = self._named_home(homes) or homes
-        for repository, node in homes.items():
-            known = backup_volumes.active_names(self.records.repositories, repository)
-            shared = self.records.shared_storage(node or _node_of(repository))
-            volumes = backup_volumes.of_service(service, {*known, *self.subject.volumes}, shared)
-            yield VolumeRestore("", self.now, volumes, (service.name,), repository, node)
+            homes = homes or self._present_homes(service)
+            return dict(list(homes.items())[:1]) or {"": ""}
+        if not homes or self.request.selection.at:
+            present = self._present_homes(service)
+            others = {name: node for name, node in present.items() if node not in homes.values()}
+            homes = others | homes
+        is_subject = any(each.name == service.name for each in self.subject.services)
+        if is_subject and self.request.kind != "stack":
+            return self._named_home(homes) or homes
+        return homes
 
     def _present_homes(self, service: SwarmService) -> dict[str, str]:
         """Return {repository: node} for a service's data; the node is "" if it is not live."""
@@ -335,38 +342,50 @@ class VolumePlanner:
         return location.node if location else ""
 
     def _with_node(self, chosen: choice.Choice) -> VolumeRestore:
-        restore, request = chosen.restore, self.request
-        services = [self.services[name] for name in restore.services]
-        suitable = pins.suitable_nodes(services, self.swarm.nodes)
-        source = chosen.backups[0].node
-        is_source_meant = self._whole_sources and source in suitable and not request.new_name
-        recorded = (
-            self.recorded_node(restore.names[0])
-            if all(map(backup_volumes.is_single, services))
-            else ""
-        )
-        is_source_meant = is_source_meant and not recorded and not self._superseded(restore)
-        preferred = [source] if is_source_meant else []
-        preferred += [restore.node, recorded, *([source] if source in suitable else [])]
-        preferred += [*(suitable if len(suitable) == 1 else []), source]
-        live = self.records.nodes
-        node = request.node or next((name for name in preferred if name in live), "")
+        """Add the target node, and the node whose live copy is saved first; raises RefusedError."""
+        restore, live = chosen.restore, self.records.nodes
+        origin = chosen.backups[0].node
+        preferred = (name for name in self._preferred_nodes(restore, origin) if name in live)
+        node = self.request.node or next(preferred, "")
         if node not in live:
-            names = [name for name in suitable if name in live] or sorted(live)
-            command = [*replace(request, node="").command, *request.selection.words]
-            lines = [f"{node or source} is not a live node that backs up volumes. Choose another:"]
-            lines += [
-                f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]
-            ]
-            raise RefusedError("\n".join(lines))
-        refuse_outdated(self.records.outdated(node, needed=MIN_RESTORE_FORMAT), request.directory)
-        # The live copy is saved. A service with several tasks has one on each of its nodes.
-        source = (
-            restore.node
-            if restore.node in live and all(map(backup_volumes.is_single, services))
-            else node
-        )
+            raise self._not_live_error(restore, node or origin)
+        outdated = self.records.outdated(node, needed=MIN_RESTORE_FORMAT)
+        refuse_outdated(outdated, self.request.directory)
+        source = node  # a service with several tasks has a live copy on each of its nodes
+        if restore.node in live and _are_single(self._services_of(restore)):
+            source = restore.node
         return replace(restore, node=node, consul_id=live[node].consul_id, source=source)
+
+    def _preferred_nodes(self, restore: VolumeRestore, origin: str) -> Iterator[str]:
+        """Yield the targets for a restore without --node, the best first; they may not be live.
+
+        `origin` is the node on which the backup was taken.
+        """
+        services = self._services_of(restore)
+        suitable = pins.suitable_nodes(services, self.swarm.nodes)
+        recorded = self.recorded_node(restore.names[0]) if _are_single(services) else ""
+        is_origin_named = self._whole_sources and not self.request.new_name
+        if is_origin_named and origin in suitable and not (recorded or self._superseded(restore)):
+            yield origin
+        yield restore.node
+        yield recorded
+        if origin in suitable:
+            yield origin
+        if len(suitable) == 1:
+            yield suitable[0]
+        yield origin
+
+    def _not_live_error(self, restore: VolumeRestore, node: str) -> RefusedError:
+        suitable = pins.suitable_nodes(self._services_of(restore), self.swarm.nodes)
+        live = self.records.nodes
+        names = [name for name in suitable if name in live] or sorted(live)
+        command = [*replace(self.request, node="").command, *self.request.selection.words]
+        lines = [f"{node} is not a live node that backs up volumes. Choose another:"]
+        lines += [f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]]
+        return RefusedError("\n".join(lines))
+
+    def _services_of(self, restore: VolumeRestore) -> list[SwarmService]:
+        return [self.services[name] for name in restore.services]
 
     def why_not_saved(self, restore: VolumeRestore) -> str:
         """Return why the source cannot back up its current data; "" if that is expected to work."""
@@ -380,27 +399,17 @@ class VolumePlanner:
             return f"the last attempt has failed {own[-1].error}"
         return ""
 
+    # -- Holds, and earlier restores
+
     def _with_hold_details(
         self, restore: VolumeRestore, batch: Sequence[VolumeRestore]
     ) -> VolumeRestore:
         """Add the fields that the servers need to hold the restore's services, and no others."""
-        request, superseded = self.request, self._superseded(restore)
-        services = [self.services[name] for name in restore.services]
-        # A running service that cannot run on the target node would only be stopped.
-        services = [
-            service
-            for service in services
-            if restore.node in pins.suitable_nodes([service], self.swarm.nodes)
-            or not self.swarm.running_tasks(service)
-            or self.leaves_node(restore)
-        ]
+        request = self.request
+        services = [each for each in self._services_of(restore) if self._needs_hold(each, restore)]
+        unfinished = [each for each in self._superseded(restore) if each.is_unfinished]
         is_new = any(service.name not in self.swarm.by_name for service in services)
         is_held = any(map(holds.is_held, services)) and not self._is_restored_already(services)
-        lost = {repository.name for repository, _ in self.records.lost_volumes()}
-        lost.update(name for each in superseded if each.is_unfinished for name in each.replaces)
-        if not all(map(backup_volumes.is_single, services)):
-            nodes = {restore.node, _node_of(restore.repository)}
-            lost = {name for name in lost if _node_of(name) in nodes}
         has_options = request.selection != choice.Selection() or request.node or request.new_name
         is_kept = is_new and not has_options
         source = restore.source if self._has_data_to_save(restore) and not is_kept else ""
@@ -410,16 +419,34 @@ class VolumePlanner:
             services=tuple(service.name for service in services),
             state="downloading",
             batch=_batch_id(self.now, batch),
-            is_awaited=is_new
-            or is_held
-            or any(each.is_awaited and each.is_unfinished for each in superseded),
+            is_awaited=is_new or is_held or any(each.is_awaited for each in unfinished),
             keeps_existing=is_kept,
             other_nodes={each.name: self._other_nodes(each, restore) for each in services},
-            replaces=tuple(sorted(lost)),
+            replaces=self._lost_repositories(restore, services, unfinished),
             source=source,
             source_id=self.records.nodes[source].consul_id if source else "",
             command=request.whole_command,
         )
+
+    def _needs_hold(self, service: SwarmService, restore: VolumeRestore) -> bool:
+        """A running service that cannot run on the target node would only be stopped by a hold."""
+        can_run_there = restore.node in pins.suitable_nodes([service], self.swarm.nodes)
+        return can_run_there or not self.swarm.running_tasks(service) or self.leaves_node(restore)
+
+    def _lost_repositories(
+        self,
+        restore: VolumeRestore,
+        services: Sequence[SwarmService],
+        unfinished: Sequence[VolumeRestore],
+    ) -> tuple[str, ...]:
+        """Return a restore's `replaces`, including those of the restores that it takes over."""
+        lost = {repository.name for repository, _ in self.records.lost_volumes()}
+        for earlier in unfinished:
+            lost.update(earlier.replaces)
+        if not _are_single(services):
+            nodes = {restore.node, _node_of(restore.repository)}
+            lost = {name for name in lost if _node_of(name) in nodes}
+        return tuple(sorted(lost))
 
     def _has_data_to_save(self, restore: VolumeRestore) -> bool:
         """Whether the source has data. A lost node's replacement has none, except a stray copy."""
@@ -459,8 +486,7 @@ class VolumePlanner:
         if other.repository == restore.repository or (other.node and other.node == restore.node):
             return True
         services = [self.services[name] for name in restore.services if name in self.services]
-        has_one_node = all(map(backup_volumes.is_single, services))
-        return has_one_node and not set(other.services).isdisjoint(restore.services)
+        return _are_single(services) and not set(other.services).isdisjoint(restore.services)
 
     def superseded(self, restores: Sequence[VolumeRestore]) -> list[VolumeRestore]:
         """Return the earlier restores that end when these begin; raises RefusedError."""
@@ -539,6 +565,10 @@ def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) 
             part = replace(part, selection=selection)
         lines.append(f"  {shlex.join(part.whole_command)}")
     return RefusedError("\n".join(dict.fromkeys(lines)))
+
+
+def _are_single(services: Sequence[SwarmService]) -> bool:
+    return all(map(backup_volumes.is_single, services))
 
 
 def _batch_id(at: float, restores: Sequence[VolumeRestore]) -> str:
