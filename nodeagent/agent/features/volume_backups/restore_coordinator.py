@@ -13,6 +13,7 @@ progress. Every server plans the same changes, and applies them by compare-and-s
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
@@ -350,36 +351,53 @@ def publish_awaited(
     records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: SwarmListing
 ) -> Iterator[Change]:
     """Yield the change that publishes which volumes no container may mount while they are empty."""
-    holding = [
-        each for each in restores if each.holds_services or (each.is_move and each.is_running)
-    ]
-    awaited = {}
-    for volume in [volume for restore in holding for volume in restore.volumes]:
-        exempt: set[str] = set()
-        for restore in [each for each in holding if volume.name in each.names]:
-            exempt.update(*restore.other_nodes.values())
-            has_data = restore.state == "done" or not (restore.is_awaited or restore.changes_node)
-            names = (restore.source, restore.node if has_data else "")
-            exempt.update(node.id for node in swarm.nodes if node.name in names)
-        awaited["", volume.name] = replace(_awaited(volume), exempt_nodes=tuple(sorted(exempt)))
-    for repository, lost in records.lost_volumes():
-        users = backup_volumes.users(swarm.by_name, [lost.name])
-        wanted = [each for user in users for each in backup_volumes.of_service(user, [lost.name])]
-        plain = WantedVolume(lost.name, {})
-        awaited[repository.name, lost.name] = replace(
-            _awaited(next((each for each in wanted if each.name == lost.name), plain)),
-            lost_node=repository.node,
-            lost_repository=repository.name,
-        )
-    volumes = tuple(
-        awaited[key] for key in sorted(awaited) if awaited[key].name or awaited[key].path
-    )
+    awaited = [*_awaited_by_restores(restores, swarm), *_awaited_by_replacements(records, swarm)]
+    volumes = tuple(each for each in awaited if each.name or each.path)
     key = records.keys.awaited_volumes
     if volumes:
         text = json.dumps(kv_keys.to_json(AwaitedVolumes(volumes)))
         yield from records.write(key, text, "tell the nodes which volumes await a restore")
     elif records.value(key):
         yield DeleteKeys((key,), "tell the nodes that no volume awaits a restore")
+
+
+def _awaited_by_restores(
+    restores: Sequence[VolumeRestore], swarm: SwarmListing
+) -> list[AwaitedVolume]:
+    """Return the volumes that are being restored or moved, sorted by name."""
+    volumes: dict[str, AwaitedVolume] = {}
+    exempt: defaultdict[str, set[str]] = defaultdict(set)
+    for restore in restores:
+        if restore.holds_services or (restore.is_move and restore.is_running):
+            for volume in restore.volumes:
+                volumes[volume.name] = _awaited(volume)
+                exempt[volume.name] |= _nodes_with_data(restore, swarm)
+    return [
+        replace(volumes[name], exempt_nodes=tuple(sorted(exempt[name]))) for name in sorted(volumes)
+    ]
+
+
+def _nodes_with_data(restore: VolumeRestore, swarm: SwarmListing) -> set[str]:
+    """Return the ids of the nodes on which a restore's volumes may be mounted meanwhile."""
+    has_data = restore.state == "done" or not (restore.is_awaited or restore.changes_node)
+    names = (restore.source, restore.node if has_data else "")
+    ids = {node.id for node in swarm.nodes if node.name in names}
+    return ids.union(*restore.other_nodes.values())
+
+
+def _awaited_by_replacements(records: ClusterRecords, swarm: SwarmListing) -> list[AwaitedVolume]:
+    """Return the volumes of lost machines, which a new machine with the same name lacks."""
+    awaited = {}
+    for repository, lost in records.lost_volumes():
+        wanted: list[WantedVolume] = []
+        for user in backup_volumes.users(swarm.by_name, [lost.name]):
+            wanted += backup_volumes.of_service(user, [lost.name])
+        plain = WantedVolume(lost.name, {})
+        volume = next((each for each in wanted if each.name == lost.name), plain)
+        awaited[repository.name, lost.name] = replace(
+            _awaited(volume), lost_node=repository.node, lost_repository=repository.name
+        )
+    return [awaited[key] for key in sorted(awaited)]
 
 
 def _awaited(volume: WantedVolume) -> AwaitedVolume:

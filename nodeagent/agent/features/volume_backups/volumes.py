@@ -118,7 +118,19 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
         plan = _done(state, has_grant=bool(grant_text), waiting=[])
         is_restoring = grant and (grant.restores or grant.saves)
         return replace(plan, is_pending=True, poll_s=RESTORE_POLL_S) if is_restoring else plan
-    records, swarm, secrets = state.cluster
+    return _diff_on_server(spec, state, *state.cluster, has_grant=bool(grant_text))
+
+
+def _diff_on_server(
+    spec: NodeSpec,
+    state: VolumesState,
+    records: ClusterRecords,
+    swarm: SwarmListing,
+    secrets: ServerSecrets,
+    *,
+    has_grant: bool,
+) -> Plan:
+    """Plan the grants and restores of the whole cluster, once this node's own part is done."""
     changes = [*_grant_changes(records, swarm, secrets)]
     changes += restore_coordinator.changes(records, swarm, state.now)
     # A server with an earlier release writes different grants, and would keep undoing these.
@@ -131,7 +143,7 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
     )
     is_pending = any(each.state != "ended" for each in records.restores)
     is_pending |= any(map(holds.is_held, swarm.services))
-    return _done(state, has_grant=bool(grant_text), waiting=waiting, is_pending=is_pending)
+    return _done(state, has_grant=has_grant, waiting=waiting, is_pending=is_pending)
 
 
 def _own_grant(state: VolumesState, text: str) -> str:
