@@ -59,12 +59,11 @@ def check(
     if not planned:
         return True
     report = ask_servers(cluster, cluster.servers)
-    listing = report.listing
-    services, tasks, nodes = listing.services, listing.tasks, listing.nodes
+    swarm = report.listing
     alive = report.alive_members
-    names = {machine: _node_name(machine, alive, nodes) for machine, _ in planned}
+    names = {machine: _node_name(machine, alive, swarm.nodes) for machine, _ in planned}
 
-    with_data = {each.node for each in disruption.find_local_data(services, tasks, nodes, {})}
+    with_data = {each.node for each in disruption.find_local_data(swarm, {})}
     shared = {
         name: _read_shared_storage(cluster, machine)
         for machine, name in names.items()
@@ -73,12 +72,12 @@ def check(
     view = ClusterView.of(
         voters=_VOTER.findall(report.peers),
         alive=alive,
-        nodes=nodes,
-        local_data=disruption.find_local_data(services, tasks, nodes, shared),
+        nodes=swarm.nodes,
+        local_data=disruption.find_local_data(swarm, shared),
     )
     named = [(names[machine], each) for machine, each in planned]
     _refuse(view, named, str(cluster.directory.path), is_forced=is_forced)
-    return bool(nodes)
+    return bool(swarm.nodes)
 
 
 def _refuse(

@@ -12,7 +12,7 @@ from __future__ import annotations
 import shlex
 import textwrap
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Literal
 
@@ -20,7 +20,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import KvKeys, Name
 from nodeagent.shared.records.volume_records import location_label
@@ -288,42 +288,34 @@ def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:
 
 
 def find_local_data(
-    services: Iterable[SwarmService],
-    tasks: Iterable[SwarmTask],
-    nodes: Sequence[SwarmNode],
-    shared_by_node: Mapping[str, SharedStorage],
+    swarm: SwarmListing, shared_by_node: Mapping[str, SharedStorage]
 ) -> tuple[LocalData, ...]:
     """Return an entry for each node and service whose task there could start on another node."""
-    swarm = SwarmListing(list(services), list(tasks), nodes)
     locations = Locations(swarm, KvKeys(""), {})  # the labels are enough for a node that is up
-    nodes_by_id = {node.id: node for node in nodes}
-    task_nodes: dict[str, list[SwarmNode]] = {}  # by the service's id
-    started = set()  # services' ids and nodes' names; a task that is only assigned has no data yet
-    for task in swarm.tasks:
-        node = nodes_by_id.get(task.node_id)
-        if task.is_wanted and node is not None:
-            task_nodes.setdefault(task.service_id, []).append(node)
-            if task.state in ("starting", "running"):
-                started.add((task.service_id, node.name))
     found = []
     for service in sorted(swarm.services, key=lambda service: service.name):
-        if not may_leave_data(service, nodes):
+        if not may_leave_data(service, swarm.nodes):
             continue
-        own_nodes = task_nodes.get(service.id, [])
-        tasks_by_name = Counter(node.name for node in own_nodes)
-        limit = service.template.max_replicas_per_node
-        with_room = {
-            name for name in _suitable(service, nodes) if not limit or tasks_by_name[name] < limit
-        }
-        hostnames = tuple(sorted(node.hostname for node in own_nodes))
-        for name in sorted(tasks_by_name):
-            shared = shared_by_node.get(name, NOTHING_SHARED)
-            could_move = (service.id, name) in started and with_room - {name}
-            if could_move and local_mounts(service, shared):
-                lacks_limit = service.replicas == 1 and pins.lacks_limit(service)
-                data = LocalData(service.name, name, hostnames, lacks_limit=lacks_limit)
+        for data in _movable_tasks(swarm, service):
+            if local_mounts(service, shared_by_node.get(data.node, NOTHING_SHARED)):
                 found += _with_location_label(data, service, locations)
     return tuple(found)
+
+
+def _movable_tasks(swarm: SwarmListing, service: SwarmService) -> Iterator[LocalData]:
+    """Yield an entry for each node with a task of the service, if another node has room for it."""
+    tasks = [task for task in swarm.assigned_tasks(service) if swarm.node_of(task).id]
+    hostnames = tuple(sorted(swarm.node_of(task).hostname for task in tasks))
+    counts = Counter(swarm.node_of(task).name for task in tasks)
+    limit = service.template.max_replicas_per_node
+    suitable = _suitable(service, swarm.nodes)
+    with_room = {name for name in suitable if not limit or counts[name] < limit}
+    lacks_limit = service.replicas == 1 and pins.lacks_limit(service)
+    # A task that is only assigned has no data yet.
+    started = [task for task in tasks if task.state in ("starting", "running")]
+    for name in sorted({swarm.node_of(task).name for task in started}):
+        if with_room - {name}:
+            yield LocalData(service.name, name, hostnames, lacks_limit=lacks_limit)
 
 
 def _with_location_label(

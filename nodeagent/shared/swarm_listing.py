@@ -40,6 +40,11 @@ class SwarmListing:
     def by_name(self) -> dict[str, SwarmService]:
         return {service.name: service for service in self.services}
 
+    @cached_property
+    def ready_ids(self) -> frozenset[str]:
+        """The ids of the nodes that are ready."""
+        return frozenset(node.id for node in self.nodes if node.state == "ready")
+
     def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
         """Return the services that a restore blocks, except jobs, which an update would rerun."""
         return [each for each in self.services if each.name in restore.services and not each.is_job]

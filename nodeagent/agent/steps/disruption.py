@@ -56,6 +56,7 @@ from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Grant, RestoreResult, SaveResult, VolumeReport
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import describe_use, nodes_in_use, prefixes_of_users
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.address import node_address
@@ -255,7 +256,7 @@ def swarm_local_data(
     tasks = host.engine.swarm_service_tasks()
     keys = KvKeys(spec.key_prefix)
     shared = shared_storage_by_node(keys, _read_if_possible(host, keys.prefix), nodes)
-    return find_local_data(candidates, tasks, nodes, shared)
+    return find_local_data(SwarmListing(candidates, tasks, nodes), shared)
 
 
 def shared_storage_by_node(

@@ -61,7 +61,6 @@ class StackRollout:
         return [each for each in self.outcomes.values() if each.state != "done"]
 
     def update(self, listing: SwarmListing, states: dict[str, ServiceState], now_s: float) -> None:
-        ready = {node.id for node in listing.nodes if node.state == "ready"}
         outcomes = []
         for name in self.names:
             service = listing.by_name.get(name)
@@ -74,7 +73,8 @@ class StackRollout:
             stopping = [t for t in tasks if t.state == "running" and not t.is_wanted]
             # A pending task may need the port or the memory of one that is stopping.
             is_pending = outcome.state == "troubled" and outcome.task is None
-            if (outcome.state == "done" or is_pending) and ready & {t.node_id for t in stopping}:
+            is_stopping = any(task.node_id in listing.ready_ids for task in stopping)
+            if (outcome.state == "done" or is_pending) and is_stopping:
                 outcome = ServiceOutcome(name, "starting", "its old tasks are stopping")
             outcomes.append(outcome)
             self._met[name] = self._conditions(service, tasks, outcome, states, now_s)

@@ -197,7 +197,6 @@ class _Judge:
     def _stopping_tasks(self) -> dict[str, list[SwarmTask]]:
         """A task on a node that is down is left out, because its state is no longer updated."""
         swarm = self.locations.swarm
-        ready = {node.id for node in swarm.nodes if node.state == "ready"}
         # The Swarm ends the tasks of a service a moment after it was removed or scaled to 0.
         service_ids = {each.id for each in swarm.services if each.is_global or each.replicas}
         found: dict[str, list[SwarmTask]] = {}
@@ -205,7 +204,7 @@ class _Judge:
             has_container = task.state in ("starting", "running")
             is_stopping = has_container and not task.is_wanted
             is_orphan = task.is_active and task.service_id not in service_ids
-            if (is_stopping or is_orphan) and task.node_id in ready:
+            if (is_stopping or is_orphan) and task.node_id in swarm.ready_ids:
                 for mount in task.template.mounts:
                     if not mount.is_read_only:
                         found.setdefault(self._directory_of(mount), []).append(task)

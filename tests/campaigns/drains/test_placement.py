@@ -17,6 +17,7 @@ from nodeagent.machine.docker.responses import (
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import disruption
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import SharedStorage
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
@@ -129,7 +130,9 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
                     create(manager, name, f"{VOLUME} {flags}")
             tasks(manager)
             set_availability("active", *HOSTNAMES)
-        found = disruption.find_local_data(services(manager), tasks(manager), nodes(manager), {})
+        found = disruption.find_local_data(
+            SwarmListing(services(manager), tasks(manager), nodes(manager)), {}
+        )
         return [each for each in found if each.node == "two"]
 
     def moved_by_a_drain() -> set[str]:
@@ -152,7 +155,9 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
     for each in at_risk:
         assert each.pinning is not None
         manager.sh(" && ".join(each.pinning.commands))
-    assert not disruption.find_local_data(services(manager), tasks(manager), nodes(manager), {})
+    assert not disruption.find_local_data(
+        SwarmListing(services(manager), tasks(manager), nodes(manager)), {}
+    )
     assert before == {
         task["ID"] for task in api(manager, "/tasks") if task["DesiredState"] == "running"
     }

@@ -9,6 +9,7 @@ import pytest
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption as shared_disruption
 from nodeagent.shared.disruption import ClusterView, Disruption, LocalData
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import SharedStorage
 from tests.unit.simulation.orchestrator import Task, listed_service
 
@@ -47,7 +48,8 @@ def find(
     tasks.append(Task("db", 1, "2", "shutdown", is_wanted=False))
     return list(
         shared_disruption.find_local_data(
-            [listed_service(spec)], [task.listed for task in tasks], NODES, {"a": SHARED}
+            SwarmListing([listed_service(spec)], [task.listed for task in tasks], NODES),
+            {"a": SHARED},
         )
     )
 

@@ -60,6 +60,7 @@ from nodeagent.shared.records.drain_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.spec.spec import NodeSpec
@@ -123,7 +124,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
             replace(each, must_run_once=each.name in at_risk)
             for each in collect(services, listed, keys, cluster.entries)
         ],
-        local_data=find_local_data(movable, tasks, cluster.swarm, shared),
+        local_data=find_local_data(SwarmListing(movable, tasks, cluster.swarm), shared),
         data_warnings=[
             *_describe_left_data(movable, tasks, cluster.swarm, shared),
             *(risk.message for risk in risks),

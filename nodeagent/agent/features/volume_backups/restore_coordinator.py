@@ -192,8 +192,7 @@ def _has_started(
     for restore in own:
         node = swarm.ready_node(restore.node)
         exchanged_at[node.id if node else ""] = restore_result(restore, records).exchanged_at
-    ready = {node.id for node in swarm.nodes if node.state == "ready"}
-    allowed = allowed_nodes(service, own, swarm, records) & ready
+    allowed = allowed_nodes(service, own, swarm, records) & swarm.ready_ids
     running_on = [
         task.node_id
         for task in swarm.tasks

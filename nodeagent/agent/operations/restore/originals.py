@@ -129,12 +129,11 @@ def _running_writers(planner: VolumePlanner, volumes: Sequence[str]) -> list[str
 
 
 def _volumes_of_stopping_tasks(swarm: SwarmListing) -> frozenset[str]:
-    ready = {node.id for node in swarm.nodes if node.state == "ready"}
     services = {service.id for service in swarm.services}
     stopping = [
         task
         for task in swarm.tasks
-        if task.state in ("starting", "running") and task.node_id in ready
+        if task.state in ("starting", "running") and task.node_id in swarm.ready_ids
         if not task.is_wanted or task.service_id not in services
     ]
     mounts = [mount for task in stopping for mount in task.template.mounts]
