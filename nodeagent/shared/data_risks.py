@@ -19,6 +19,7 @@ from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.volumes.mounts import (
     SharedStorage,
     is_concurrent,
+    is_per_replica,
     local_mounts,
     tasks_per_node,
 )
@@ -57,7 +58,6 @@ def describe_mount(mount: Mount) -> str:
 # -- Concurrent writers
 
 _PER_TASK = re.compile(r"{{[^}]*\.Task\.(ID|Name)\b")  # in the template of a mount's source
-_PER_REPLICA = re.compile(r"{{[^}]*\.Task\.Slot\b")
 
 
 def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]:
@@ -67,7 +67,7 @@ def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]
     for mount in local_mounts(service, shared):
         if mount.is_read_only or _PER_TASK.search(mount.source):
             continue
-        if service.replicas > 1 and not _PER_REPLICA.search(mount.source):
+        if service.replicas > 1 and not is_per_replica(mount):
             return [DataRisk("replicas", service.name, describe_mount(mount))]
         if service.update_order == "start-first":
             return [DataRisk("start-first", service.name, describe_mount(mount))]

@@ -208,9 +208,7 @@ class Move:
                 "follows within a minute after a task has started on a volume"
             )
         mounts = {
-            m.source.rstrip("/"): m.data
-            for each in services
-            for m in backup_volumes.backed_up_mounts(each)
+            m.data_name: m.data for each in services for m in backup_volumes.backed_up_mounts(each)
         }
         now = self.host.clock.now()
         return VolumeRestore(
@@ -414,7 +412,7 @@ def _check_movable(service: SwarmService, records: ClusterRecords, source: str) 
         )
     movable = backup_volumes.single_volumes(service, shared)
     for mount in mounts:
-        if mount.source.rstrip("/") not in movable:
+        if mount.data_name not in movable:
             fix = f"give the service the label {backup_volumes.BINDS_LABEL}=true"
             fix = "it has a template in its name" if "{{" in mount.source else fix
             raise RefusedError(f"{mount.source} of {service.name} would stay behind: {fix}")

@@ -212,7 +212,7 @@ def _volume_rows(locations: Locations, services: Sequence[SwarmService]) -> list
     rows: list[VolumeRow] = []
     for service in services:
         for mount in _listed_mounts(service):
-            source = mount.source.rstrip("/")
+            source = mount.data_name
             if mount not in backed_up_mounts(service, locations.shared):
                 is_shared = mount in shared_mounts(service, locations.shared)
                 state = "shared" if is_shared else "disposable"

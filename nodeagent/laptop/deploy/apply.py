@@ -170,7 +170,7 @@ class Applier:
     def _needs_room(self, change: ServiceChange) -> bool:
         """Whether a service may need a volume or a port of one that has to stop."""
         volumes, service = self.plan.volumes, change.service
-        sources = {mount.source.rstrip("/") for mount in service.template.mounts}
+        sources = {mount.data_name for mount in service.template.mounts}
         released = {port.published for each in volumes.removed for port in each.allocated_ports}
         return (
             change.present in volumes.stopped

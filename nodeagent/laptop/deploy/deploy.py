@@ -137,7 +137,7 @@ class Deployment:
         volumes = set()
         for service in self._services:
             for mount in local_mounts(service):
-                name = mount.source.rstrip("/")
+                name = mount.data_name
                 is_sole_writer = not (mount.is_read_only or is_concurrent(service))
                 is_unrecorded = mount.kind == "volume" and not labels.is_recorded(name)
                 if writers.is_data(name) and (is_sole_writer or is_unrecorded):

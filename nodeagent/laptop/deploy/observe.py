@@ -73,5 +73,5 @@ def _nodes_to_ask(stack: StackSpecs, locations: Locations) -> Sequence[SwarmNode
     if any(mount.driver_options for each in services for mount in each.template.mounts):
         return locations.swarm.nodes
     mounts = [mount for each in stack.services for mount in local_mounts(each.service)]
-    homes = [locations.nodes_of(mount.source.rstrip("/")) for mount in mounts]
+    homes = [locations.nodes_of(mount.data_name) for mount in mounts]
     return [node for nodes in homes for node in nodes] if all(homes) else locations.swarm.nodes

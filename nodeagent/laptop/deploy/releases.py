@@ -207,9 +207,7 @@ def running_content(stack: str, seen: Observation) -> Content:
     services = {}
     for service in (each for each in seen.swarm.services if each.stack == stack):
         constraints = [
-            each
-            for each in service.template.constraints
-            if LOCATION_PREFIX not in each and each != holds.constraint(service.name)
+            each for each in holds.other_constraints(service) if LOCATION_PREFIX not in each
         ]
         spec = with_network_names(with_constraints(service, constraints), seen)
         ours = (PARTNERS_LABEL, LOGIN_LABEL)

@@ -135,9 +135,8 @@ class VolumePlanner:
     # -- Additions to the specs
 
     def _missing_pins(self, service: SwarmService) -> list[str]:
-        written = {each.replace(" ", "") for each in service.template.constraints}
         wanted = map(location_constraint, self._placement.pinned_volumes(service))
-        return [pin for pin in wanted if pin not in written]
+        return [pin for pin in wanted if not pins.is_among(pin, service.template.constraints)]
 
     def _with_pins(self, service: SwarmService) -> SwarmService:
         constraints = [*service.template.constraints, *self._missing_pins(service)]

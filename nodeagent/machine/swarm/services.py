@@ -102,6 +102,11 @@ class Mount(JsonView):
     driver = text("VolumeOptions.DriverConfig.Name")
     driver_options = mapping("VolumeOptions.DriverConfig.Options")
 
+    @property
+    def data_name(self) -> str:
+        """The name of its data in records and backups: the source without a trailing slash."""
+        return self.source.rstrip("/")
+
 
 class Platform(JsonView):
     os = text("OS")

@@ -77,7 +77,7 @@ def is_single(service: SwarmService) -> bool:
 
 def named_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
     """Return the volumes whose location can be recorded: those without a template in their name."""
-    sources = [mount.source.rstrip("/") for mount in backed_up_mounts(service, shared)]
+    sources = [mount.data_name for mount in backed_up_mounts(service, shared)]
     return [name for name in dict.fromkeys(sources) if "{{" not in name]
 
 
@@ -111,7 +111,7 @@ def of_service(
     volumes = {}
     for mount in backed_up_mounts(service, shared):
         matching = [name for name in sorted(known_names) if is_source_of(mount.source, name)]
-        for name in matching or [mount.source.rstrip("/")]:
+        for name in matching or [mount.data_name]:
             volumes[name] = WantedVolume(name, mount.data)
     return tuple(volumes.values())
 

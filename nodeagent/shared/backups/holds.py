@@ -20,7 +20,10 @@ def is_held(service: SwarmService) -> bool:
     return constraint(service.name) in service.template.constraints
 
 
+def other_constraints(service: SwarmService) -> list[str]:
+    return [each for each in service.template.constraints if each != constraint(service.name)]
+
+
 def without_hold(service: SwarmService) -> SwarmService:
     """Return a service with only the spec that it has once its volumes are in place."""
-    others = [each for each in service.template.constraints if each != constraint(service.name)]
-    return SwarmService.with_spec(with_constraints(service, others))
+    return SwarmService.with_spec(with_constraints(service, other_constraints(service)))

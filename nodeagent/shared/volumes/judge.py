@@ -153,7 +153,7 @@ class _Judge:
         mounts: dict[str, Mount] = {}
         for service in (*self.locations.swarm.services, *self.change.services):
             for mount, _ in writers.written_mounts(service, self.locations.shared):
-                mounts.setdefault(mount.source.rstrip("/") or "/", mount)
+                mounts.setdefault(mount.data_name or "/", mount)
         return mounts
 
     @cached_property

@@ -326,4 +326,4 @@ def _has_run(task: SwarmTask) -> bool:
 
 
 def _sources(task: SwarmTask) -> set[str]:
-    return {mount.source.rstrip("/") for mount in task.template.mounts}
+    return {mount.data_name for mount in task.template.mounts}

@@ -83,7 +83,12 @@ def has_data(service: SwarmService) -> bool:
 
 def writes_to(service: SwarmService, source: str) -> bool:
     mounts = [mount for mount in service.template.mounts if not mount.is_read_only]
-    return any(mount.source.rstrip("/") == source for mount in mounts)
+    return any(mount.data_name == source for mount in mounts)
+
+
+def is_per_replica(mount: Mount) -> bool:
+    """Whether a mount's source is a template that gives each replica its own data."""
+    return re.search(r"{{[^}]*\.Task\.Slot\b", mount.source) is not None
 
 
 def is_concurrent(service: SwarmService) -> bool:

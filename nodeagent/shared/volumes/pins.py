@@ -17,6 +17,11 @@ MAX_CHOICES = 5  # nodes that are offered
 LIMIT_OPTION = "--replicas-max-per-node=1"
 
 
+def is_among(pin: str, constraints: Iterable[str]) -> bool:
+    """Whether a pin is one of these constraints, which the owner may have written with spaces."""
+    return any(each.replace(" ", "") == pin for each in constraints)
+
+
 def lacks_limit(service: SwarmService) -> bool:
     """Whether a pinned service still needs `max_replicas_per_node: 1`.
 

@@ -22,6 +22,7 @@ from nodeagent.shared.volumes.mounts import (
     SharedStorage,
     device_of,
     is_concurrent,
+    is_per_replica,
     local_mounts,
     shared_mounts,
 )
@@ -33,7 +34,6 @@ PARTNERS_LABEL = "nodeagent.writes-with"
 # Monitoring and log collectors mount these directories of the machine, often without `:ro`.
 _MACHINE_PATHS = ("/boot", "/etc", "/lib", "/usr", "/var/lib/docker", "/var/log")
 _PER_SERVICE = re.compile(r"{{[^}]*\.(Service\.|Task\.(ID|Name)\b)")  # in a mount's source
-_PER_REPLICA = re.compile(r"{{[^}]*\.Task\.Slot\b")
 # How long Docker's client may take from one service of a file to the next. It asks the registry
 # about each image, so this is short only if nothing else distinguishes the two services.
 _SAME_DEPLOYMENT_S = 120.0
@@ -203,7 +203,7 @@ def _meeting_nodes(
 def _nodes_with_two_tasks(writer: ServiceWriter) -> frozenset[str]:
     service = writer.service
     is_exempt = service.is_job or is_concurrent(service) or writer.is_on_shared_storage
-    if is_exempt or _PER_REPLICA.search(writer.mount.source):
+    if is_exempt or is_per_replica(writer.mount):
         return frozenset()
     node_ids = [task.node_id for task in writer.tasks if task.desired_state == "running"]
     return frozenset(node_id for node_id in node_ids if node_ids.count(node_id) > 1)

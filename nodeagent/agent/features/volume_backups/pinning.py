@@ -16,7 +16,7 @@ from nodeagent.machine.swarm.nodes import parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
-from nodeagent.shared.volumes.pins import lacks_limit
+from nodeagent.shared.volumes.pins import is_among, lacks_limit
 
 _KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
 
@@ -30,8 +30,8 @@ def pin_of(service: SwarmService, restore: VolumeRestore) -> str:
     """Return the pin that a service has or needs; "" if each of its nodes has its own copy."""
     own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
     pins = list(map(location_constraint, own))
-    present = [each.replace(" ", "") for each in service.template.constraints]
-    return next((pin for pin in pins if pin in present), "".join(pins[:1]))
+    present = [pin for pin in pins if is_among(pin, service.template.constraints)]
+    return next(iter(present or pins), "")
 
 
 def pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
@@ -48,7 +48,7 @@ def with_pin(service: SwarmService, pin: str, replaced: Collection[str] = ()) ->
     if not pin:
         return service.spec
     constraints = [each for each in service.template.constraints if each not in replaced]
-    if pin not in [each.replace(" ", "") for each in constraints]:
+    if not is_among(pin, constraints):
         constraints.append(pin)
     spec = with_constraints(service, constraints)
     if lacks_limit(service) and service.replicas <= 1:
@@ -84,8 +84,8 @@ def _with_pins_of(service: SwarmService, earlier: SwarmService) -> JsonObject:
     earlier = SwarmService.with_spec(with_constraints(earlier, kept))
     present = service.template.constraints
     for mount in backup_volumes.backed_up_mounts(earlier):
-        pin = location_constraint(mount.source.rstrip("/"))
-        if pin in [each.replace(" ", "") for each in present]:
+        pin = location_constraint(mount.data_name)
+        if is_among(pin, present):
             replaced = [each for each in single_node_constraints(earlier) if each not in present]
             return with_pin(earlier, pin, replaced)
     return earlier.spec

@@ -34,7 +34,14 @@ from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import backup_volumes, restore_states
-from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
+from nodeagent.shared.backups.holds import (
+    LABEL_PREFIX,
+    LABEL_VALUE,
+    constraint,
+    is_held,
+    other_constraints,
+    without_hold,
+)
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.volume_records import (
     AwaitedVolume,
@@ -165,8 +172,7 @@ def _is_confined(
     """
     if any(each in own for each in records.locations(swarm).unapplied_restores):
         return False  # the labels that its pin refers to are about to change
-    others = [each for each in service.template.constraints if each != constraint(service.name)]
-    template = SwarmService.with_spec(with_constraints(service, others)).template
+    template = without_hold(service).template
     possible = {node.id for node in swarm.nodes if meets_constraints(template, node)}
     return service.is_global or possible <= allowed_nodes(service, own, swarm, records)
 
@@ -288,8 +294,7 @@ def _due_update(
     service: SwarmService, records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> tuple[JsonObject, str] | None:
     """Return the spec that a service needs next, and the reason."""
-    name, hold = service.name, constraint(service.name)
-    others = [each for each in service.template.constraints if each != hold]
+    name, others = service.name, other_constraints(service)
     if not _holding(service, records.restores):
         if not _is_release_due(service, records, swarm, now):
             return None
@@ -297,7 +302,7 @@ def _due_update(
         return with_constraints(service, others), reason
     if not is_held(service):
         reason = f"add the constraint by which {name} waits for its volumes"
-        return with_constraints(service, [*others, hold]), reason
+        return with_constraints(service, [*others, constraint(name)]), reason
     pinned = _due_pin(service, records, swarm, now)
     return (pinned, f"pin {name} to its volumes") if pinned else None
 

@@ -137,4 +137,4 @@ def _volumes_of_stopping_tasks(swarm: SwarmListing) -> frozenset[str]:
         if not task.is_wanted or task.service_id not in services
     ]
     mounts = [mount for task in stopping for mount in task.template.mounts]
-    return frozenset(mount.source.rstrip("/") for mount in mounts if not mount.is_read_only)
+    return frozenset(mount.data_name for mount in mounts if not mount.is_read_only)

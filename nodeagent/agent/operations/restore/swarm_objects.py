@@ -103,9 +103,10 @@ class _ObjectRestorer:
         Missing objects are created.
         """
         service = SwarmService.with_spec(saved)
-        hold = holds.constraint(service.name)
-        constraints = [each for each in service.template.constraints if each != hold]
-        definition = copy.deepcopy(with_constraints(service, constraints + [hold] * self.is_held))
+        constraints = holds.other_constraints(service)
+        if self.is_held:
+            constraints.append(holds.constraint(service.name))
+        definition = copy.deepcopy(with_constraints(service, constraints))
         task = definition["TaskTemplate"]
         container = task.get("ContainerSpec") or {}
         for secret in container.get("Secrets") or ():
