@@ -26,7 +26,7 @@ from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared import service_state
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import problems
-from nodeagent.shared.volumes.judge import Change, judge_volumes
+from nodeagent.shared.volumes.judge import StackChange, judge_volumes
 
 POLL_S = 1.0
 RETRY_S = 10.0
@@ -197,7 +197,7 @@ class Applier:
 
     def _earlier_writers(self, swarm: SwarmListing) -> list[SwarmTask]:
         """These may also be from `docker stack rm`, which does not wait for its tasks."""
-        change = Change([each.wanted.service for each in self.plan.services])
+        change = StackChange([each.wanted.service for each in self.plan.services])
         facts = judge_volumes(replace(self.plan.seen.locations, swarm=swarm), change)
         volumes = [facts[name] for name in self.plan.volumes.taken_over if name in facts]
         return [task for volume in volumes for task in volume.stopping]

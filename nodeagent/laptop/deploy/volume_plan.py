@@ -18,7 +18,7 @@ from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups import backup_volumes, holds, restore_advice
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
 from nodeagent.shared.volumes import pins, problems
-from nodeagent.shared.volumes.judge import Change, VolumeFacts, judge_volumes
+from nodeagent.shared.volumes.judge import StackChange, VolumeFacts, judge_volumes
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, is_concurrent, writes_to
 from nodeagent.shared.volumes.writers import (
@@ -80,7 +80,7 @@ class VolumePlanner:
         records, placement_refusals = self._placement.decide()
         removed = self.left_over if self.is_pruning else []
         pinned = [self._with_pins(service) for service in self.services]
-        change = Change(pinned, [service.name for service in removed], records)
+        change = StackChange(pinned, [service.name for service in removed], records)
         facts = list(judge_volumes(self.locations, change).values())
         taken_over = list(filter(_has_starting_writer, facts))
         stopped = [*_previous_writers(taken_over, self.services), *self._spread_writers()]
@@ -126,7 +126,7 @@ class VolumePlanner:
 
     @cached_property
     def _facts(self) -> dict[str, VolumeFacts]:
-        return judge_volumes(self.locations, Change(self.services))
+        return judge_volumes(self.locations, StackChange(self.services))
 
     @cached_property
     def _placement(self) -> Placement:

@@ -36,7 +36,7 @@ VolumeStatus = Literal[
 
 
 @frozen_dataclass
-class Change:
+class StackChange:
     """What a command is about to do."""
 
     services: Sequence[SwarmService] = ()  # the specs that it sends, all from one stack file
@@ -44,7 +44,7 @@ class Change:
     records: Mapping[str, SwarmNode] = field(default_factory=dict)  # new labels, by the volume
 
 
-NO_CHANGE = Change()
+NO_CHANGE = StackChange()
 
 
 @frozen_dataclass
@@ -63,7 +63,7 @@ class VolumeFacts:
     added_conflicts: Sequence[Conflict]  # by the change
 
 
-def judge_volumes(locations: Locations, change: Change = NO_CHANGE) -> dict[str, VolumeFacts]:
+def judge_volumes(locations: Locations, change: StackChange = NO_CHANGE) -> dict[str, VolumeFacts]:
     """Return the facts by name, for all volumes that are recorded, mounted or in the change."""
     judge = _Judge(locations, change)
     return {name: judge.facts_of(name) for name in judge.names}
@@ -111,7 +111,7 @@ class _Judge:
     """Indexes all writers once, by the directory that they write to."""
 
     locations: Locations
-    change: Change
+    change: StackChange
 
     @cached_property
     def names(self) -> list[str]:
