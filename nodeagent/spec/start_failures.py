@@ -36,8 +36,6 @@ INCOMPATIBLE_WITH_SWARM = ("live-restore", *CLUSTER_STORE_OPTIONS)
 SWARM_NFTABLES = "swarm-nftables"
 SWARM_NFTABLES_SINCE = (29, 6)
 
-CONTAINERD_STORE = "containerd-snapshotter"  # the feature that stores images in containerd
-
 LOG_DRIVERS = (  # moby daemon/logdrivers_linux.go; any other name may be a plugin's
     "json-file",
     "local",
