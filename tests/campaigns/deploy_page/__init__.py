@@ -1,1 +1,1 @@
-"""docs/deploy.md as it is printed."""
+"""docs/deploy.md and the pages that continue its example, as they are printed."""

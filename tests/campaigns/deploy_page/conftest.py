@@ -33,8 +33,17 @@ IMAGE = f"{registry.ENDPOINT}/example/shop"
 #: The passwords of the registry's accounts: the reader's, the workflow's job's, and `PULL_TOKEN`.
 TOKENS = {"reader": "readers-token", "octocat": "jobs-token", "example": "pull-token"}
 _OWN_NAMES = {"ghcr.io": registry.ENDPOINT, "old.example.com": BUILDER}
-#: manual_and_build/test_production.py follows this section, since it needs that example.
-_SECOND_SITE = "## Add a second site behind the proxy"
+#: Each page builds on those before it. manual_and_build/test_production.py follows second-site.md.
+_PAGES = (
+    "deploy.md",
+    "own-images.md",
+    "secrets.md",
+    "import-database.md",
+    "database-migrations.md",
+    "cron-jobs.md",
+    "upgrade-postgresql.md",
+    "github-actions.md",
+)
 
 #: The stand-in for the reader's application. Its base image has psql and BusyBox.
 APPLICATION = {
@@ -126,11 +135,12 @@ def make_computer(lab: Lab, directory: Path) -> tuple[Laptop, str]:
 
 
 def _steps() -> Iterator[Command | File]:
-    for step in pages.steps(pages.DOCS / "deploy.md", without=[_SECOND_SITE]):
-        text = step.text
-        for printed, own in _OWN_NAMES.items():
-            text = text.replace(printed, own)
-        yield replace(step, text=text)
+    for page in _PAGES:
+        for step in pages.steps(pages.DOCS / page):
+            text = step.text
+            for printed, own in _OWN_NAMES.items():
+                text = text.replace(printed, own)
+            yield replace(step, text=text)
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +183,7 @@ def machines(
 
 @pytest.fixture(scope="module")
 def reader(lab: Lab, machines: dict[str, Machine], computer: tuple[Laptop, str]) -> Developer:
-    """At the top of the page: the cluster is ready, and version 1.0 is in the registry."""
+    """At the top of deploy.md: the cluster is ready, and version 1.0 is in the registry."""
     laptop, _ = computer
     home, consul = laptop.home, images.consul_archive()
     source = {"archive": lab.serve(consul, "consul.tar"), "sha256": cluster.digest(consul)}

@@ -1,4 +1,4 @@
-"""The reader follows the page. After each section, a test checks what that section promises."""
+"""The reader follows the pages. After each task, a test checks what its page promises."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """docs/production-example.md and examples/production, as they are printed, on three machines.
 
-The second site of docs/deploy.md is tested here, too, because it needs this proxy and a CA.
+docs/second-site.md is tested here, too, because it needs this proxy and a CA.
 
 What differs: the images are stand-ins (standin_images.py), Pebble is the CA, Consul's image comes
 from an archive, and alerts and backups go to servers of the lab's.
@@ -293,8 +293,8 @@ def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:
 
 
 def test_a_second_site_is_served_by_every_proxy(site: Site) -> None:
-    (site.laptop.home / "blog.yaml").write_text(printed("deploy.md", "# blog.yaml"))
-    site.laptop.must(printed("deploy.md", "import site"))
+    (site.laptop.home / "blog.yaml").write_text(printed("second-site.md", "# blog.yaml"))
+    site.laptop.must(printed("second-site.md", "import site"))
     for name in site.servers:
         assert site.wait_https(name, "/", SECOND_DOMAIN).strip() == "My blog"
         assert json.loads(site.wait_https(name, "/v1/me"))["username"] == "admin"
