@@ -310,6 +310,14 @@ def test_every_module_says_what_it_is() -> None:
     assert silent == []
 
 
+def test_the_modules_that_the_page_names_exist() -> None:
+    page = (ROOT / "docs/how-it-works.md").read_text("utf-8")
+    named = set(re.findall(r"`([\w/]+/\w+\.py)`", page))
+    folders = ("", "laptop/", "agent/features/")  # the page says where it leaves these out
+    assert len(named) > 50
+    assert {name for name in named if not any(each + name in SOURCES for each in folders)} == set()
+
+
 def test_steps_stand_in_order_and_what_they_require_comes_first() -> None:
     names = [step.name for step in STEPS]
     page = (ROOT / "docs/how-it-works.md").read_text("utf-8")
