@@ -31,7 +31,7 @@ from tests.lab.rig.pages import printed
 from tests.lab.scenarios import volumes
 from tests.lab.standins import pebble, standin_images
 from tests.lab.standins.account import let_in, make_laptop
-from tests.lab.standins.laptop import Laptop
+from tests.lab.standins.laptop import Background, Laptop
 
 pytestmark = pytest.mark.in_order
 
@@ -83,13 +83,6 @@ class Site:
         """The server that runs the service's only task."""
         running = f"docker service ps -f desired-state=running --format {{{{.Node}}}} {service}"
         return self.servers[self.servers["server1"].sh(running).strip()]
-
-    def open_tunnel(self) -> None:
-        """Start the page's tunnel to Prometheus, in place of an earlier one."""
-        lab = self.laptop.lab
-        _, *arguments = printed(PAGE, "ssh -N").split()
-        lab.stop("tunnel")
-        lab.start("tunnel", self.laptop.home / "bin/ssh", *arguments, listens=lambda _pid: True)
 
     def prometheus(self, path: str, *options: str) -> Any:
         """The data of an answer of its API, through the page's tunnel."""
@@ -191,8 +184,10 @@ def deploy(stack: contextlib.ExitStack, lab: Lab, home: Path) -> Site:
     said = laptop.must(printed(PAGE, "nodeagent deploy"))
     site = Site(laptop, servers)
     assert f"site_database will be on {site.node_of('site_db').name}" in said
-    site.open_tunnel()
-    stack.callback(lab.stop, "tunnel")
+    second_terminal = Laptop(lab, home, laptop.environment)  # `set -e` would lose its exit code
+    tunnel = Background.start(second_terminal, "tunnel", printed(PAGE, "nodeagent tunnel").strip())
+    stack.callback(tunnel.interrupt)
+    tunnel.wait_for("Forwarding")
     return site
 
 
@@ -309,5 +304,4 @@ def test_a_row_survives_a_reboot_of_the_databases_node(site: Site) -> None:
     server.reboot(TIMEOUT_S)
     assert "written before the reboot" in site.wait_https(server.name, "/v1/categories")
     assert server.sh(certificates) == before, "the proxy has not ordered another"
-    site.open_tunnel()  # it may have led through that server
     site.wait_instances("up == 1", len(PUBLIC))

@@ -16,9 +16,8 @@ import pytest
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.rig import images, pages
+from tests.lab.rig import pages
 from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
-from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins import owners_account, standin_images
 from tests.lab.standins.laptop import Laptop
@@ -35,7 +34,7 @@ def steps() -> list[pages.Command | pages.File]:
         replace(step, text=step.text.replace("192.0.2.11", "$ip"))
         for step in readme[position(readme, "# hello.yaml") : position(readme, "nodeagent push")]
     ]
-    link = position(own, "docker context create") + 1
+    link = position(own, "ip=$(doctl") + 1
     return [*own[:link], *application, *own[link:]]
 
 
@@ -89,8 +88,6 @@ def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
         with capsys.disabled():
             print(f"\ndoctl is {(tmp_path / 'bin/doctl').resolve()}")
         account.virtual["server1"] = region
-        docker = images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker"
-        (tmp_path / "bin/docker").symlink_to(docker)
         environment = {**account.environment, "DOCKER_CONFIG": str(tmp_path / "docker")}
         reader = Reader(Laptop(lab, tmp_path, environment), steps(), TIMEOUT_S)
         reader.follow(before="nodeagent bootstrap")
