@@ -52,7 +52,7 @@ bench: venv  ## measure: docs/benchmarks.md (needs root; 40 minutes, or less: ma
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(DELAY),--delay-ms $(DELAY))
 
 tried: venv  ## docs/tested-versions.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
-	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py
+	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py tests/campaigns/rented_machines
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)
 	$(BIN)/python -m tests.lab.clusters.demo

@@ -23,7 +23,12 @@ NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init
 USUAL_STREAMS = 3  # as in the gate
 #: An emulated machine takes both processors, and `volume_backups` measures pauses. Beside two
 #: other clusters, a rolling update of the Engine can take longer than its test waits.
-FEWER_STREAMS = {"virtual_machines": 0, "volume_backups": 0, "updates": 2}  # 0: no workers
+FEWER_STREAMS = {
+    "virtual_machines": 0,
+    "rented_machines": 0,
+    "volume_backups": 0,
+    "updates": 2,
+}  # 0: no workers
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
     "crashes": ("test_kills", "test_soak", "test_hung"),

@@ -6,32 +6,48 @@
 
 Nothing is mounted here and no loop device is used, so a build that is killed leaves only files.
 What is built lies in the store of images.py: `debian` gives the directory of a disk, and `overlay`
-makes a droplet's own disk on top of it.
+makes a droplet's own disk on top of it. `debian_sid` and `debian_arm64` are other systems.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
+import shutil
 import tempfile
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
-from tests.lab.rig import qemu
-from tests.lab.rig.flavours import FLAVOURS, apt_options, debian_mirror
+from tests.lab.rig import arm64, qemu
+from tests.lab.rig.flavours import FLAVOURS, Flavour, apt_options, debian_mirror
 from tests.lab.rig.host import LabError, run
 from tests.lab.rig.images import stored
 
 FLAVOUR = FLAVOURS["trixie"]
-PACKAGES = (
-    *FLAVOUR.all_packages,
-    "linux-image-cloud-amd64",
-    "grub-pc",
-    "initramfs-tools",
-    "zstd",
-    "e2fsprogs",
-    "qemu-guest-agent",
+PACKAGES = ("initramfs-tools", "zstd", "e2fsprogs", "qemu-guest-agent")
+#: What `bootstrap` would install with apt on a machine with a public address.
+_FOR_PUBLIC_ADDRESS = ("nftables", "wireguard-tools")
+
+
+@dataclass(frozen=True)
+class System:
+    """What is installed on a disk."""
+
+    name: str  # of its tree in the store
+    flavour: Flavour
+    architecture: str  # Debian's name
+    packages: tuple[str, ...]  # beside the flavour's, the kernel and `PACKAGES`
+
+
+_STOCK = System("droplet-tree", FLAVOUR, "amd64", ("grub-pc",))
+_SID = System(
+    "droplet-tree-sid",
+    FLAVOURS["sid"],
+    "amd64",
+    ("grub-pc", "apparmor", "apparmor-profiles", *_FOR_PUBLIC_ADDRESS),
 )
+_ARM64 = System("droplet-tree-arm64", FLAVOUR, "arm64", _FOR_PUBLIC_ADDRESS)
 
 SIZE_GIB = 8  # sparse: it takes what is written to it
 FIRST_SECTOR = 2048  # of 512 bytes; what every partitioning tool chooses. GRUB is stored before it
@@ -108,13 +124,45 @@ def debian() -> Path:
     return debian_with("stock", "", None)
 
 
-def debian_with(name: str, recipe: object, change: Callable[[Path], None] | None) -> Path:
-    """The directory of a disk with Debian 13 and a change to it.
+def debian_sid() -> Path:
+    """The directory of a disk with Debian sid, and its AppArmor profiles."""
+    return debian_with("sid", "", None, _SID)
+
+
+def debian_arm64() -> Path:
+    """The directory of a disk with Debian 13 for arm64. It has no GRUB: QEMU loads the kernel."""
+    tree = _tree(_ARM64)
+
+    def build(part: Path) -> None:
+        part.mkdir()
+        _file_system(tree, part / "disk")
+        shutil.copy(next(tree.glob("boot/vmlinuz*-arm64")), part / "vmlinuz-arm64")
+        shutil.copy(next(tree.glob("boot/initrd*-arm64")), part / "initrd")
+
+    return stored("droplet-arm64", [tree.name, SIZE_GIB], build)
+
+
+def machine_for(image: Path, memory_mib: int) -> list[str]:
+    """The command line of a machine that can boot this image, without disk and network."""
+    kernel = image / "vmlinuz-arm64"
+    if not kernel.exists():
+        return qemu.machine(memory_mib=memory_mib)
+    return [
+        *qemu.machine(memory_mib=memory_mib, architecture="arm64"),
+        *("-kernel", str(kernel), "-initrd", str(image / "initrd")),
+        *("-append", "root=/dev/vda1 ro quiet console=ttyAMA0 mitigations=off nokaslr"),
+    ]
+
+
+def debian_with(
+    name: str, recipe: object, change: Callable[[Path], None] | None, system: System = _STOCK
+) -> Path:
+    """The directory of a disk with Debian 13, or another `system`, and a change to it.
 
     `change` gets the directory that is to be the root, to write files there or run programs by
     chroot. `name` tells the disk from others, and `recipe` has all that `change` depends on.
     """
-    tree = _tree()
+    tree = _tree(system)
 
     def build(part: Path) -> None:
         part.mkdir()
@@ -140,32 +188,43 @@ def overlay(base: Path, disk: Path) -> None:
     run(*command, disk, timeout_s=20)
 
 
-def _tree() -> Path:
-    """Debian 13 as a directory, with what the lab changes in it."""
+def _tree(system: System) -> Path:
+    """The system as a directory, with what the lab changes in it."""
+    suite = system.flavour.suite
+    kernel = f"linux-image-cloud-{system.architecture}"
+    packages = (*system.flavour.all_packages, kernel, *PACKAGES, *system.packages)
 
     def build(part: Path) -> None:
-        command = ["mmdebstrap", "--variant=minbase", f"--include={','.join(PACKAGES)}"]
-        command += [f"--aptopt={option}" for option in apt_options()]
-        command += ["--mode=root", "--format=directory", FLAVOUR.suite, str(part)]
-        run(*command, debian_mirror().line(FLAVOUR.suite), timeout_s=1800)
+        with tempfile.TemporaryDirectory(prefix="nodeagent-lab-") as files:
+            _write_files(Path(files))
+            command = ["mmdebstrap", "--variant=minbase", f"--include={','.join(packages)}"]
+            command += [f"--aptopt={option}" for option in apt_options()]
+            # Before the packages, so that the first initrd is already the lab's.
+            command += [f'--setup-hook=cp -r {files}/etc "$1"']
+            command += [f"--architectures={system.architecture}", "--skip=check/qemu"]
+            command += ["--mode=root", "--format=directory", suite, str(part)]
+            execute = arm64.run_emulating if system.architecture == "arm64" else run
+            execute(*command, debian_mirror().line(suite), timeout_s=1800)
         _customise(part)
 
     # A change of the source of `_customise`, even of a comment, builds the tree anew.
-    recipe = [FLAVOUR.suite, PACKAGES, sorted(MASKED), FILES, inspect.getsource(_customise)]
-    return stored("droplet-tree", recipe, build)
+    recipe = [suite, packages, sorted(MASKED), FILES, inspect.getsource(_customise)]
+    return stored(system.name, recipe, build)
+
+
+def _write_files(root: Path) -> None:
+    for path, text in FILES.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text, encoding="utf-8")
+        (root / path).chmod(0o755 if text.startswith("#!") else 0o644)
 
 
 def _customise(tree: Path) -> None:
-    for path, text in FILES.items():
-        (tree / path).parent.mkdir(parents=True, exist_ok=True)
-        (tree / path).write_text(text, encoding="utf-8")
-        (tree / path).chmod(0o755 if text.startswith("#!") else 0o644)
     for unit in MASKED:
         (tree / "etc/systemd/system" / unit).unlink(missing_ok=True)
         (tree / "etc/systemd/system" / unit).symlink_to("/dev/null")
     for unit in ("systemd-networkd", "systemd-resolved"):
         run("systemctl", f"--root={tree}", "enable", unit, timeout_s=30)
-    run("chroot", tree, "update-initramfs", "-u", timeout_s=300)
     # What each droplet makes for itself, and how the tree was fetched.
     (tree / "etc/machine-id").write_text("")
     for path in ("etc/apt/apt.conf.d/99mmdebstrap", "etc/hostname", "var/lib/dbus/machine-id"):

@@ -101,8 +101,8 @@ class Region:
         `image` is a directory made by disk.py or `Droplet.bake`, and else that of Debian 13.
         The owners of these public `keys` can log in by SSH.
         """
-        droplet = Droplet(lab=self.lab, name=name, memory_mib=memory_mib)
         image = image or disk.debian()
+        droplet = Droplet(lab=self.lab, name=name, image=image, memory_mib=memory_mib)
         droplet.directory.mkdir(parents=True)
         with contextlib.ExitStack() as undo:
             undo.callback(droplet.destroy)
@@ -122,9 +122,10 @@ class Droplet:
     What fails or takes too long raises `LabError`, mostly with the end of the console in it.
     """
 
-    def __init__(self, *, lab: Lab, name: str, memory_mib: int) -> None:
+    def __init__(self, *, lab: Lab, name: str, image: Path, memory_mib: int) -> None:
         self.lab = lab
         self.name = name
+        self.image = image
         self.memory_mib = memory_mib
         self.directory = lab.machines_dir / name
         self.disk = self.directory / "disk"
@@ -215,7 +216,7 @@ class Droplet:
         agent = f"socket,id=agent,path={self._agent},server=on,wait=off"
         document = self.metadata
         command = [
-            *qemu.machine(memory_mib=self.memory_mib),
+            *disk.machine_for(self.image, self.memory_mib),
             *qemu.disk(self.disk, "qcow2"),
             "-smbios",
             f"type=1,manufacturer=DigitalOcean,product=Droplet,serial={document['droplet_id']}",

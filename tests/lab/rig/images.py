@@ -300,11 +300,14 @@ def repository(packages: Sequence[str], suite: str) -> Path:
     return stored(f"packages-{suite}-{packages[0]}-{names_digest}", [*packages, suite], build)
 
 
-def download(packages: Sequence[str], suite: str, scratch: Path) -> list[Path]:
+def download(
+    packages: Sequence[str], suite: str, scratch: Path, architecture: str = ""
+) -> list[Path]:
     """Fetch packages of any suite into the directory `scratch`, and return their files.
 
     apt checks signature and hashes as for any install. Its state, cache and sources are in
-    `scratch`, too: the box's own are not touched. Raises `LabError` if apt does not get one.
+    `scratch`, too: the box's own are not touched. `architecture` is Debian's name for one other
+    than the box's. Raises `LabError` if apt does not get a package.
     """
     for directory in ("state/lists/partial", "cache/archives/partial", "got"):
         (scratch / directory).mkdir(parents=True)
@@ -319,6 +322,8 @@ def download(packages: Sequence[str], suite: str, scratch: Path) -> list[Path]:
         "Dir::Etc::preferencesparts=/dev/null",
         "APT::Sandbox::User=root",
     ]
+    if architecture:
+        options += [f"APT::Architecture={architecture}", f"APT::Architectures={architecture}"]
     apt = ["apt-get", "-q"]
     for option in options:
         apt += ["-o", option]
@@ -455,6 +460,14 @@ def write_box_with(path: Path, tag: str, directory: Path, config: Mapping[str, o
     _write_image(path, tag, tree, config)
 
 
+def write_box_for(architecture: str, path: Path, tag: str, programs: Sequence[Path]) -> None:
+    """Write the archive of an image for another architecture; `programs` include its busybox."""
+    tree = _box_tree()
+    for program in programs:
+        tree[f"bin/{program.name}"] = _Entry(content=program.read_bytes())
+    _write_image(path, tag, tree, {"Cmd": ["sh"]}, architecture)
+
+
 def swarm_archive() -> Path:
     """The archive of `SWARM_IMAGE` for `docker load`.
 
@@ -567,7 +580,11 @@ def _libraries(binary: Path) -> Iterator[Path]:
 
 
 def _write_image(
-    path: Path, tag: str, tree: Mapping[str, _Entry], config: Mapping[str, object]
+    path: Path,
+    tag: str,
+    tree: Mapping[str, _Entry],
+    config: Mapping[str, object],
+    architecture: str = "",
 ) -> None:
     """Write an image of one layer as `docker save` does; the same tree gives the same bytes.
 
@@ -577,7 +594,7 @@ def _write_image(
     digest = hashlib.sha256(layer).hexdigest()
     arch = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
     image = {
-        "architecture": arch,
+        "architecture": architecture or arch,
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
         "config": {"Env": [_PATH], **config},

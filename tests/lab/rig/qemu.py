@@ -13,18 +13,21 @@ import subprocess
 import sys
 from pathlib import Path
 
+UEFI = "/usr/share/qemu-efi-aarch64/QEMU_EFI.fd"
+
 #: The fastest options for emulation, measured on a boot until cloud-init's end; `-cpu max` is slow.
-_EMULATED = (
-    *("-machine", "pc,hpet=off", "-accel", "tcg,thread=multi,tb-size=512"),
-    *("-cpu", "qemu64,svm=off"),
-)
+_EMULATORS = {
+    "amd64": ("qemu-system-x86_64", "-machine", "pc,hpet=off", "-cpu", "qemu64,svm=off"),
+    # The core of Ampere's Altra. The kernel finds the SMBIOS tables only through UEFI.
+    "arm64": ("qemu-system-aarch64", "-machine", "virt", "-cpu", "neoverse-n1", "-bios", UEFI),
+}
 
 
-def machine(*, memory_mib: int, cpus: int = 1) -> list[str]:
-    """The command line of a machine without disk and network."""
+def machine(*, memory_mib: int, cpus: int = 1, architecture: str = "amd64") -> list[str]:
+    """The command line of a machine without disk and network; `architecture` is Debian's name."""
     return [
-        "qemu-system-x86_64",
-        *_EMULATED,
+        *_EMULATORS[architecture],
+        *("-accel", "tcg,thread=multi,tb-size=512"),
         *("-nodefaults", "-display", "none", "-m", str(memory_mib), "-smp", str(cpus)),
     ]
 
