@@ -25,7 +25,7 @@ from sdnotify import SystemdNotifier
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, without_tokens
-from nodeagent.machine.linux import mtime_cache
+from nodeagent.machine.linux import mtime_cache, system_calls
 from nodeagent.machine.model import CommandWord, DiskMount, Unit
 from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
 
@@ -364,7 +364,7 @@ def _reset_failed(name: str) -> None:
 
 def _wait_for_exit(pid: int, stop: threading.Event) -> None:
     """Return once a process has exited, or within a minute of `stop`."""
-    descriptor = os.pidfd_open(pid)
+    descriptor = system_calls.pidfd_open(pid)
     try:
         has_ended = False
         while not has_ended and not stop.is_set():

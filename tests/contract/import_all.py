@@ -26,14 +26,32 @@ def import_statements(node: ast.AST) -> Iterator[ast.stmt]:
             yield from import_statements(child)
 
 
+def missing_attributes(module: ast.Module) -> Iterator[str]:
+    """What it uses of the standard library, and this build of Python lacks."""
+    nodes = list(ast.walk(module))
+    imported = {
+        alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names
+    }
+    standard = imported & sys.stdlib_module_names
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
+            name = node.value.id
+            if name in standard and not hasattr(importlib.import_module(name), node.attr):
+                yield f"{name}.{node.attr}"
+
+
 def main() -> None:
+    missing: list[str] = []
     for found in pkgutil.walk_packages(nodeagent.__path__, "nodeagent."):
         if found.name == "nodeagent.__main__":  # to import it is to run the program
             continue
         file = str(importlib.import_module(found.name).__file__)
-        statements = list(import_statements(ast.parse(Path(file).read_bytes())))
-        exec(compile(ast.Module(statements, []), file, "exec"), {})
+        module = ast.parse(Path(file).read_bytes())
+        exec(compile(ast.Module(list(import_statements(module)), []), file, "exec"), {})
+        missing += [f"{found.name} uses {name}" for name in missing_attributes(module)]
         print(found.name)
+    if missing:
+        sys.exit(f"this Python lacks something: {'; '.join(missing)}")
 
     # A package may do without its compiled module and not say so, as PyYAML does.
     site = Path(nodeagent.__file__).parents[1]

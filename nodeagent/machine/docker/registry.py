@@ -24,6 +24,7 @@ import urllib3
 
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
+from nodeagent.machine.linux.system_calls import memfd_create
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.http_download import (
     CA_FILE,
@@ -67,7 +68,7 @@ class Repository:
         authorities = sorted(certificates.glob("*.crt"))  # in addition to the system's CAs
         if authorities:
             system = CA_FILE if CA_FILE.exists() else Path(requests.utils.DEFAULT_CA_BUNDLE_PATH)
-            bundle = os.memfd_create("authorities")  # the agent's unit cannot write to /tmp
+            bundle = memfd_create("authorities")  # the agent's unit cannot write to /tmp
             for file in (system, *authorities):
                 os.write(bundle, file.read_bytes() + b"\n")
             self._verify = f"/proc/self/fd/{bundle}"

@@ -22,6 +22,8 @@ from time import monotonic
 
 from nodeagent.core.errors import HostError
 
+TCP_NOTSENT_LOWAT = 25  # linux/tcp.h; `socket` lacks it in portable builds of Python
+
 # -- Connection limits
 #
 # The listener resists stalled clients, slow clients and connection floods. Each client is served in
@@ -227,7 +229,7 @@ class FileServer:
             return
         # Otherwise the client would be credited for megabytes that only wait in the kernel's
         # buffer.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * CHUNK_BYTES)
+        connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 2 * CHUNK_BYTES)
         with path.open("rb") as file:
             connection.sendall(FOUND % os.fstat(file.fileno()).st_size)
             offset = 0

@@ -47,6 +47,14 @@ def test_a_file_is_given_whole_and_nothing_else(server: FileServer, port: int) -
         assert get("127.0.0.1", port, path)[0] == 404, path
 
 
+def test_it_works_in_a_portable_build_of_python(
+    server: FileServer, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
+    server.listen("127.0.0.1", port)
+    assert get("127.0.0.1", port, f"/{DIGEST}") == (200, DATA)
+
+
 def test_the_file_server_follows_the_nodes_address(server: FileServer, port: int) -> None:
     server.listen("127.0.0.1", port)
     server.listen("127.0.0.1", port)  # again: nothing changes
