@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_FACTOR = 3.0  # multiplies the probes' timeouts: a new node is busy
 TESTED = ("use.start", "use.network")  # the checks that run the container
-CAUSES = ("host.net.firewall", "host.kernel.*", "host.disk.*", "eng.*", *TESTED)
+CAUSES = ("host.net.firewall", "host.sysctl", "host.kernel.*", "host.disk.*", "eng.*", *TESTED)
 LOGIN_COLUMNS = 80
 WAIT_S = 90.0
 LOCK_INTERVAL_S = 0.05

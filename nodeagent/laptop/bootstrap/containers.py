@@ -91,4 +91,6 @@ def _describe(heading: str, targets: Sequence[Target], failures: Mapping[str, Se
     for failure, names in names_by_failure.items():
         lines += wrap_paragraph(one_line(f"{', '.join(names)}: {failure.cause}"), columns())
         lines += failure.details(columns(), fix_columns() or columns())
+        if not failure.fix:
+            lines.append("  `nodeagent diagnose` on that machine shows more. Fix the cause.")
     return "\n".join([*lines, "Then run this again."])
