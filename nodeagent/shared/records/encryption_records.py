@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.records.kv_keys import Name
+
+if TYPE_CHECKING:  # the agent does not need that module
+    from nodeagent.machine.probes.protocol import Probes
 
 #: The cluster moves to the next phase, in either direction, only when all nodes have reached the
 #: current one. So no node ever sends packets that another node would drop.
