@@ -110,7 +110,11 @@ class Owner:
         wait_until(answers, TIMEOUT_S, "the service", pause_s=1)
 
     def assert_healthy(self) -> None:
+        """The self-test has passed on each node, and `diagnose` finds nothing."""
         for node in self.nodes.values():
+            self_test = json.loads(node.sh("nodeagent self-test --json", timeout_s=TIMEOUT_S))
+            assert self_test["cause"] == ""
+            assert self_test["conditions"]["has_peers"] == (len(self.nodes) > 1)
             command = ("nodeagent", "diagnose", "--json", "--wait", str(TIMEOUT_S))
             report = json.loads(node.run(*command, check=False, timeout_s=2 * TIMEOUT_S).stdout)
             assert report["verdict"]["outcome"] == "ok", (report["verdict"], report["unknown"])

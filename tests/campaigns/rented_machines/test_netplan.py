@@ -57,11 +57,13 @@ def test_names_and_the_service_work_after_netplan_apply(owner: Owner) -> None:
         machine.run("nodeagent", "pause", "netplan")  # a repair would hide an outage
         settings = machine.sh(NODEAGENTS_SETTINGS)
         write_configuration(machine, "after.example")
-        machine.run("netplan", "apply", timeout_s=120)
-        machine.run("/usr/lib/systemd/systemd-networkd-wait-online", "--interface=host0")
-        assert "after.example" in machine.sh("resolvectl domain host0")
-        assert machine.sh(NODEAGENTS_SETTINGS) == settings
-        machine.run("getent", "hosts", "consul.service.consul")
+        # `netplan apply` restarts systemd-networkd only if it cannot reload it.
+        for command in ("netplan apply", "systemctl restart systemd-networkd"):
+            machine.sh(command, timeout_s=120)
+            machine.run("/usr/lib/systemd/systemd-networkd-wait-online", "--interface=host0")
+            assert "after.example" in machine.sh("resolvectl domain host0")
+            assert machine.sh(NODEAGENTS_SETTINGS) == settings
+            machine.run("getent", "hosts", "consul.service.consul")
     owner.wait_service()
 
     for machine in machines:

@@ -30,14 +30,16 @@ SETUPS_HEAD = (
     "## Rented machines\n\n"
     "No test has run at a provider. The lab imitates the following set-ups on Debian, in the "
     "campaign `rented_machines`. Unless its row says otherwise, a set-up runs on Debian 13 and "
-    "x86-64, in containers with systemd. Each test runs `bootstrap`.\n"
+    "x86-64, in containers with systemd. Each test runs `bootstrap`, which includes the "
+    "[self-test](troubleshooting.md#the-self-test).\n"
 )
 #: The set-up and how it is tested, by the name of its file in tests/campaigns/rented_machines.
 SETUPS = {
     "oracle": (
         "Oracle Cloud's firewall",
         "Lab machines with the iptables rules of Oracle Cloud's Ubuntu images, not machines at "
-        "Oracle Cloud.",
+        "Oracle Cloud. `bootstrap` refuses two such machines. After its printed fix, a service "
+        "answers on both, even after a reboot.",
     ),
     "routed_address": (
         "/32 addresses, as at Hetzner",
@@ -48,8 +50,8 @@ SETUPS = {
     "netplan": (
         "netplan",
         "Two nodes in User-Mode Linux, with Debian's netplan and with encryption. After a change "
-        "and `netplan apply`, names resolve and the service answers through `ingress`, even while "
-        "the agents are paused.",
+        "with `netplan apply`, and a restart of systemd-networkd, names resolve and the service "
+        "answers through `ingress`, even while the agents are paused.",
     ),
     "python": (
         "Python 3.12, as in Ubuntu 24.04",
