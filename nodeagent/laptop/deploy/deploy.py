@@ -18,7 +18,7 @@ from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply import Applier
 from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
 from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
-from nodeagent.laptop.deploy.plan_output import plan_lines
+from nodeagent.laptop.deploy.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
 from nodeagent.laptop.deploy.release_recorder import ReleaseRecorder
 from nodeagent.laptop.deploy.releases import FAILED, UP, History, Release
@@ -80,8 +80,8 @@ class Deployment:
         """Return when all services are up. With `confirm`, only the confirmed plan is applied."""
         confirmed = None
         if confirm:
-            confirmed = plan_lines(self.plan(swarm))
-            self.say("\n".join(confirmed))
+            confirmed = self.plan(swarm)
+            self._print(confirmed)
             confirm(f"{self._verb.capitalize()} stack {self._stack.name}?")
         while True:
             with self._locked(swarm) as confirm_lock:
@@ -209,12 +209,10 @@ class Deployment:
 
     # -- Deploying
 
-    def _deploy(
-        self, plan: Plan, confirmed: Sequence[str] | None, confirm_lock: Callable[[], None]
-    ) -> None:
+    def _deploy(self, plan: Plan, confirmed: Plan | None, confirm_lock: Callable[[], None]) -> None:
         if confirmed is None:
             self._print(plan)
-        elif plan_lines(plan) != confirmed:
+        elif decisions(plan) != decisions(confirmed):
             raise RefusedError(
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.laptop.deploy.fields import short_image
@@ -22,6 +22,20 @@ def plan_lines(plan: Plan) -> list[str]:
         lines.append(f"{change.name}: {_summary(change)}")
         lines += [f"  {detail}" for detail in _details(change, plan)]
     return list(map(one_line, lines))
+
+
+def decisions(plan: Plan) -> list[str]:
+    """Return the lines that a user confirms, without what depends on the tasks of the moment.
+
+    The tasks of a failing release come and go, which must not prevent its rollback.
+    """
+    services = []
+    for change in plan.services:
+        if change.differences:
+            services.append(replace(change, restarted=(), kept=(), reason=""))
+        else:
+            services.append(change)
+    return plan_lines(replace(plan, services=services))
 
 
 def plan_json(plan: Plan) -> JsonObject:
