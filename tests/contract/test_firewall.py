@@ -203,6 +203,13 @@ def test_a_fix_works_at_once_and_after_the_saved_rules_are_loaded_again(
     assert len(file.read_text().splitlines()) > len(text.splitlines())
 
 
+def test_the_answers_to_the_machines_own_queries_have_to_pass_too() -> None:
+    for protocol in ("tcp", "udp"):
+        sh(f"iptables -A OUTPUT -p {protocol} --dport 53 -j ACCEPT")
+    sh("iptables -A OUTPUT -d 169.254.0.0/16 -j REJECT")
+    assert [each["direction"] for each in probe()] == ["own-dns"]
+
+
 def test_a_file_that_lacks_the_chain_is_not_edited(tmp_path) -> None:
     """It would no longer load, and the machine would boot without a firewall."""
     (tmp_path / "nftables.conf").write_text(NFTABLES_CONF)

@@ -74,10 +74,14 @@ _Firewall = dict[str, _Fix]  # by the direction
 
 
 def dns_packets(bridge_address: str) -> Packets:
-    """Return the DNS queries of the machine, and of a container on the default bridge."""
+    """Return the DNS queries of a container on the default bridge, and of the machine.
+
+    The machine's answers have the resolver's address as their destination too. TCP tests that.
+    """
+    own = [Packet(each, DNS_PORT, DNS_ADDRESS, DNS_ADDRESS, "lo") for each in ("udp", "tcp")]
     return {
         DNS: [Packet("udp", DNS_PORT, _container(bridge_address), DNS_ADDRESS, BRIDGE)],
-        OWN_DNS: [Packet("udp", DNS_PORT, DNS_ADDRESS, DNS_ADDRESS, "lo")],
+        OWN_DNS: own,
     }
 
 
@@ -210,7 +214,7 @@ def _admitted(
     direction: str, packets: Sequence[Packet], peers: Sequence[str]
 ) -> tuple[Sequence[str], dict[str, str]]:
     """Return the addresses to admit, and the ports by protocol, such as `{"tcp": "8301,8300"}`."""
-    if direction in (DNS, OWN_DNS):  # long answers need TCP
+    if direction == DNS:  # long answers need TCP
         return [DNS_ADDRESS], {"udp": str(DNS_PORT), "tcp": str(DNS_PORT)}
     ports: dict[str, dict[str, None]] = {}
     for packet in packets if peers else ():
@@ -222,6 +226,8 @@ def _iptables_rules(
     running: str, direction: str, packets: Sequence[Packet], peers: Sequence[str]
 ) -> list[str]:
     """Return the rules to insert, each beginning with its chain."""
+    if direction == OWN_DNS:  # these packets never leave the machine
+        return [f"OUTPUT -d {DNS_ADDRESS} -j ACCEPT"]
     addresses, ports = _admitted(direction, packets, peers)
     listed = ",".join(addresses)
     if direction == FORWARDED:
@@ -281,6 +287,8 @@ def _in_firewalld(direction: str, peers: Sequence[str]) -> _Fix:
 
 
 def _nft_rules(direction: str, packets: Sequence[Packet], peers: Sequence[str]) -> list[str]:
+    if direction == OWN_DNS:
+        return [f"ip daddr {DNS_ADDRESS} accept"]
     if direction == FORWARDED:  # the Engine's own table still filters these packets
         return ['iifname "docker*" accept', 'iifname "br-*" accept', "ct state established accept"]
     addresses, ports = _admitted(direction, packets, peers)
