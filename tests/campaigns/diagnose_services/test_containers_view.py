@@ -46,7 +46,7 @@ while True:
 def owner(lab, tmp_path_factory):
     with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
         made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --servers server1")
+        made.laptop.must("nodeagent bootstrap demo machines.txt --servers server1 --open")
         yield made
 
 
@@ -56,6 +56,7 @@ def pair(owner: volumes.Owner) -> Iterator[Pair]:
     made = Pair(owner["server1"], owner["worker1"])
     yield made
     made.run([server("docker service ls -q | xargs -r docker service rm")])
+    made.run([worker("systemctl try-restart collector")], check=False)  # or its client never stops
     made.wait_for(worker("docker ps -aq | xargs -r docker rm -f"), "no containers")
 
 
@@ -86,7 +87,7 @@ def saved(pair: Pair, container: str) -> list[str]:
 
 def test_a_replaced_file_is_found_and_the_task_gets_the_new_one(pair: Pair) -> None:
     mount = "--mount type=bind,src=/srv/Caddyfile,dst=/etc/Caddyfile"
-    pair.run([worker("echo old >/srv/Caddyfile")])
+    pair.run([worker("echo old >/srv/Caddyfile; touch -d yesterday /srv/Caddyfile")])
     pair.run([create("caddy", f"{DISPOSABLE} {mount} $BOX sleep 9999")])
     pair.wait_for(runs("caddy"), "its task")
     pair.run([worker("sed -i s/absent/new/ /srv/Caddyfile")])
@@ -163,7 +164,8 @@ def test_a_collector_that_does_not_read_is_found_before_and_after_the_task_block
     pair: Pair,
 ) -> None:
     start = f"systemd-run --collect --unit collector python3 -c {shlex.quote(COLLECTOR)}"
-    program = "seq 3000; until [ -e /go ]; do sleep 1; done; seq 100000; touch /done; sleep 9999"
+    flood = "yes $(seq 250 | xargs) | head -c 10000000"  # more than all buffers take
+    program = f"seq 3000; until [ -e /go ]; do sleep 1; done; {flood}; touch /done; sleep 9999"
     pair.run([worker(f"{start}\nport=24224; {AWAIT_PORT}")])
     pair.run([create("chatty", f"--log-driver fluentd $BOX sh -c '{program}'")])
     finding(pair, "worker", "warn", "service chatty may soon block on its output")
