@@ -34,7 +34,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import Fix, Fixes, restarts, safe
+from nodeagent.shared.fixes import Fixes, restarts, safe
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 SHIM = "containerd-shim-runc-v2"
@@ -43,7 +43,6 @@ MAX_ERROR_LENGTH = 2000
 
 NO_START = "no container starts on this node"
 READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {paths.CONTAINERD_UNIT} -n 30"
-UPGRADE_FOR_SIGNALS = "upgrade Docker to 29.10.1 or newer, and reboot so that it loads its profile"
 CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 
@@ -220,8 +219,10 @@ def _denied_signal_finding(facts: Facts) -> Finding:
         )
     # https://github.com/moby/moby/issues/54099
     return denied(
-        evidence=("on Ubuntu 26.04, the AppArmor profile of Docker before 29.10.1 denies it",),
-        fix=(Fix(UPGRADE_FOR_SIGNALS, "unknown"),),
+        evidence=(
+            "on Ubuntu 26.04, the AppArmor profile of Docker before 29.10.1 denies it: upgrade "
+            "Docker, and reboot so that it loads its new profile",
+        ),
         look=("journalctl -k -g 'operation=.signal'",),
         confidence="likely",
     )

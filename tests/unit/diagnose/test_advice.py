@@ -35,7 +35,7 @@ READ_ONLY = re.compile(
     r"|systemd-cgtop|apt-cache policy|apt-get update|cloud-init (schema|status)"
     r"|docker( -H \S+)? (inspect|logs|(network|node|service) (inspect|ls|ps)|ps)|hostnamectl$"
     r"|ip (address|neighbour|route)|openssl x509 -noout|resolvectl (dns|status)$|lsblk"
-    r"|timedatectl( timesync-status)?$|wg show|nft list"
+    r"|timedatectl( timesync-status)?$|wg show|nft list|iptables-save$"
     r"|systemctl (cat|list-jobs|status)|\S*consul validate|docker .* consul consul validate"
     r"|sudo nodeagent diagnose|nodeagent changes$|head|systemctl show|systemd-analyze"
     r"|docker (service logs|stats|system df|(image|volume) (inspect|ls))"
