@@ -100,7 +100,8 @@ def test_a_new_service_that_cannot_start_is_reported(owner):
     said = owner.laptop.type(f'echo "{text}" > x.yaml; nodeagent deploy demo x.yaml --name x')
     owner["server1"].sh("docker stack rm x")
     assert said.endswith("exit 3")
-    assert "x_one: No such image: box:absent" in said
+    # The second text is that of containerd's image store.
+    assert re.search(r"x_one: (No such image: |failed to resolve reference \S+/)box:absent", said)
 
 
 def test_a_correct_deployment_follows_and_a_changed_secret_arrives(owner):
