@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.scenarios import volumes
 from tests.lab.standins.laptop import Background
@@ -102,6 +103,7 @@ def test_a_worker_cannot_read_the_releases(owner):
     owner.rent({"worker1": 21})
     worker = owner["worker1"]
     owner.laptop.must("nodeagent add demo worker1 192.0.2.21 10.10.0.21 --open")
+    worker.sh(f"docker tag {cluster.BOX_IMAGE} shop:1.0")  # as the other nodes have it
     assert "not a swarm manager" in worker.sh("docker config ls 2>&1", check=False)
     assert worker.sh("grep -rla shop.release /var/lib/docker/swarm /var/lib/nodeagent || :") == ""
     assert "release" not in worker.sh(
