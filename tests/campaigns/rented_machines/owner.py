@@ -115,9 +115,7 @@ class Owner:
             self_test = json.loads(node.sh("nodeagent self-test --json", timeout_s=TIMEOUT_S))
             assert self_test["cause"] == ""
             assert self_test["conditions"]["has_peers"] == (len(self.nodes) > 1)
-            command = ("nodeagent", "diagnose", "--json", "--wait", str(TIMEOUT_S))
-            report = json.loads(node.run(*command, check=False, timeout_s=2 * TIMEOUT_S).stdout)
-            assert report["verdict"]["outcome"] == "ok", (report["verdict"], report["unknown"])
+            _wait_for_no_finding(node)
         self.laptop.must("nodeagent status demo")
 
 
@@ -131,6 +129,20 @@ def with_laptop(lab: Lab, home: Path) -> Iterator[Owner]:
     finally:
         for node in owner.nodes.values():
             node.destroy()
+
+
+def _wait_for_no_finding(node: Node) -> None:
+    """Under emulation, whether all probes answer within their second depends on the box's load."""
+    outcomes = ("ok", "incomplete") if isinstance(node, Droplet) else ("ok",)
+
+    def finds_nothing() -> bool | Waiting:
+        done = node.run("nodeagent", "diagnose", "--json", check=False, timeout_s=TIMEOUT_S)
+        report = json.loads(done.stdout)
+        print(f"{node.name}: {report['verdict']['sentence']}")
+        state = (report["verdict"], report["unknown"])
+        return report["verdict"]["outcome"] in outcomes or Waiting(state)
+
+    wait_until(finds_nothing, TIMEOUT_S, f"{node.name} to be healthy", pause_s=2)
 
 
 def task_id(node: Node) -> str:

@@ -68,7 +68,8 @@ SETUPS = {
         "AppArmor",
         "One node that QEMU emulates, with the kernel, Docker and profiles of Debian sid. A "
         "service answers under the enforced profile `docker-default`, and can signal its child "
-        "process. Ubuntu's kernels have additional AppArmor features, which are not tested.",
+        "process. `wg` is confined too, and AppArmor denies nothing. Most of sid's other profiles "
+        "are not enforced. Ubuntu's kernels and profiles are not tested.",
     ),
 }
 WORKFLOW = (
