@@ -68,9 +68,14 @@ SETUPS = {
         "AppArmor",
         "One node that QEMU emulates, with the kernel, Docker and profiles of Debian sid. A "
         "service answers under the enforced profile `docker-default`, and can signal its child "
-        "process. `wg` is confined too, and AppArmor denies nothing. Most of sid's other profiles "
-        "are not enforced. Ubuntu's kernels and profiles are not tested.",
+        "process. The profile for `wg` is enforced too, but most of sid's other profiles "
+        "are not. Ubuntu's kernels and profiles are not tested.",
     ),
+}
+#: The result of a set-up that has run, for as long as its whole test has not passed.
+PARTIAL_RESULTS = {
+    "apparmor": "in part, on 2027-01-05: all of this worked, but `diagnose` timed out under "
+    "emulation, and the journal was not searched for denials",
 }
 WORKFLOW = (
     "The GitHub Actions workflow `.github/workflows/ubuntu.yml` makes one-node clusters of "
@@ -140,7 +145,10 @@ def _cell(result: str) -> str:
 def _setups(results: Mapping[str, str]) -> str:
     lines = [SETUPS_HEAD, "| set-up | test | how | result |", "|---|---|---|---|"]
     for name, (title, how) in SETUPS.items():
-        lines.append(f"| {title} | `test_{name}.py` | {how} | {_cell(results.get(name, ''))} |")
+        result = _cell(results.get(name, ""))
+        if name not in results:
+            result = PARTIAL_RESULTS.get(name, result)
+        lines.append(f"| {title} | `test_{name}.py` | {how} | {result} |")
     return "\n".join(lines)
 
 
