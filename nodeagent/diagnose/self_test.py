@@ -20,7 +20,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.probes.protocol import ContainerRun, Probes
 from nodeagent.machine.protocols import Clock, Files
-from nodeagent.shared.findings import Facts, Finding
+from nodeagent.shared.findings import Facts, Finding, Result
 from nodeagent.shared.records.self_test_records import FAILED, Conditions, SelfTest
 
 log = logging.getLogger(__name__)
@@ -52,6 +52,32 @@ def run_when_possible(probes: Probes, files: Files, clock: Clock) -> SelfTest:
     raise failure
 
 
+def find_causes(facts: Facts) -> list[Finding]:
+    """Return the findings that explain a failed container; [] if it now works, or that is muted.
+
+    Raises HostError if these facts do not show whether it works.
+    """
+    from nodeagent.diagnose import diagnose, judge
+
+    # The node is ready, so its faults are not excused as those of a node that is coming up.
+    facts = Facts({**facts.sources, judge.PROGRESS.name: {}}, facts.unknown)
+    tested = diagnose.diagnose(facts, only=TESTED)
+    if not tested.count("fail", "warn"):
+        if tested.count("unknown", "converging", "skipped", "crash") and not tested.count("muted"):
+            raise HostError("test", "a container", "the node is changing, or too busy")
+        return []
+    results = diagnose.diagnose(facts, only=CAUSES).results
+    if any(each.status == "muted" and "use.network" in _explained_by(each) for each in results):
+        return []
+    failures = [each for each in results if each.status == "fail"]
+    failures = failures or [each for each in tested.results if each.is_fault]
+    return [each.finding for each in failures if each.finding and each.check is failures[0].check]
+
+
+def _explained_by(result: Result) -> tuple[str, ...]:
+    return result.finding.explains if result.finding else ()
+
+
 def _run(probes: Probes, files: Files) -> SelfTest:
     """Run the test unless it has passed under the present conditions, and record the result."""
     context = Context(probes)
@@ -61,8 +87,13 @@ def _run(probes: Probes, files: Files) -> SelfTest:
         return recorded
     result = SelfTest(conditions)
     outcome = context.probes.run_container(network.TIMEOUT_S, network.choose_targets(context))
+    if outcome is None:
+        raise HostError("start", "a container", "the Engine has stopped")
     if outcome != ContainerRun(stage="end"):
-        findings = _find_causes(Context(probes, is_self_test=True))
+        from nodeagent.diagnose import diagnose  # the import takes as long as a healthy node's test
+
+        facts = diagnose.collect_facts(Context(probes, is_self_test=True), wait_for_all=True)
+        findings = find_causes(facts)
         result = replace(
             result,
             cause="; ".join(each.cause for each in findings),
@@ -83,31 +114,6 @@ def _read_conditions(context: Context) -> Conditions:
         kernel=context.read_text(paths.KERNEL_RELEASE).strip(),
         has_peers=bool(context.cached(known_peers)),
     )
-
-
-def _find_causes(context: Context) -> list[Finding]:
-    """Return the findings of the check that explains the failure; [] if the container now works.
-
-    That includes a failure that the spec mutes. The import is local because it takes as long as the
-    whole test of a healthy node.
-    """
-    from nodeagent.diagnose import diagnose, judge
-
-    facts = diagnose.collect_facts(context, wait_for_all=True)
-    # The node is ready, so its faults are not excused as those of a node that is coming up.
-    sources = {**facts.sources, judge.PROGRESS.name: {}}
-    facts = Facts(sources, facts.unknown)
-    tested = diagnose.diagnose(facts, only=TESTED)
-    if tested.count("unknown", "converging", "skipped") and not tested.count("fail", "muted"):
-        raise HostError("test", "a container", "the node is changing, or too busy")
-    if not tested.count("fail", "warn"):
-        return []
-    verdict = diagnose.diagnose(facts, only=CAUSES)
-    cause = verdict.root_cause
-    if cause is None or not (cause.status == "fail" or cause.check.id in TESTED):
-        return []
-    alike = [each for each in verdict.results if each.check is cause.check and each.is_fault]
-    return [each.finding for each in alike if each.finding is not None]
 
 
 def _record(result: SelfTest, recorded: SelfTest | None, files: Files) -> None:

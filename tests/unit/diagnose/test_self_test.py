@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from itertools import pairwise
 
@@ -12,10 +13,14 @@ from nodeagent.agent.features import self_test as step
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.self_test import find_causes
 from nodeagent.diagnose.use import network
 from nodeagent.machine.probes.protocol import NO_NAME, NO_PEER, ContainerRun, NetworkTargets
+from nodeagent.shared.findings import Facts
 from nodeagent.shared.records.self_test_records import Conditions, SelfTest
+from tests.unit.diagnose.cases.host import dropped
 from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.test_diagnose import ALL, facts_of, healthy
 from tests.unit.fakes import World, make_spec
 
 PRESENT = Conditions("server1", "26.1.5", "6.12.0", has_peers=True)
@@ -76,3 +81,22 @@ def test_containers_are_blamed_only_if_the_machine_succeeds(exit_code, key, monk
     assert list(network.CONTAINER_NETWORK.read(Context(probes))) == [key]
     probes.files[str(paths.SELF_TEST)] = json_records.dump(SelfTest(PRESENT))
     assert network.CONTAINER_NETWORK.read(Context(probes)) == {}, "no container on a healthy node"
+
+
+LOST_NAME = {"try.container_network": {"name": "a.b"}}
+
+
+def test_no_other_fault_makes_a_failed_container_pass() -> None:
+    for case in ALL:
+        facts = facts_of(case)
+        with contextlib.suppress(HostError):  # no result yet
+            assert find_causes(Facts({**facts.sources, **LOST_NAME}, facts.unknown)), case
+
+
+@pytest.mark.parametrize("muted", ["", "use.network", "host.net.firewall"])
+def test_the_firewall_is_the_cause_unless_it_or_its_effect_is_muted(muted: str) -> None:
+    sources = {**healthy().sources, **LOST_NAME, **dropped("udp 53", direction="dns")}
+    sources["spec"] = {**sources["spec"], "muted": [muted]}
+    causes = [each.cause for each in find_causes(Facts(sources, {}))]
+    dropping = "the firewall here drops containers' DNS queries (to 169.254.53.53)"
+    assert causes == ([] if muted else [dropping])
