@@ -36,7 +36,7 @@ NODEAGENT = f"""#!/bin/sh
 case "$*" in
 validate*) ! grep -qF "$UNKNOWN_KEY" "$2" || exit {Exit.BAD_SPEC:d} ;;
 "consul kv get"*)
-    [ "$4" != unreadable ] || {{ echo "Error querying Consul agent: 500" >&2; exit 1; }}
+    [ "$HAS_QUORUM" ] || {{ echo "Error querying Consul agent: 500" >&2; exit 1; }}
     [ -e "$ROOT{REQUEST}" ] || {{ echo "Error! No key exists at: $4" >&2; exit 1; }} ;;
 "drain --back") rm "$ROOT{REQUEST}" ;;
 drain*) touch "$ROOT{REQUEST}"; [ -z "$REFUSES_DRAIN" ] || exit {Exit.BLOCKED:d} ;;
@@ -62,7 +62,13 @@ def files_of(node: Node) -> dict[Path, str]:
 
 
 def really_run(
-    home: Path, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes
+    home: Path,
+    node: Node,
+    script: str,
+    arguments: tuple[str, ...],
+    stdin: bytes,
+    *,
+    has_quorum: bool,
 ) -> tuple[int, dict[Path, str]]:
     """Return the script's exit code, and all files that it leaves."""
     root = home / "root"
@@ -74,6 +80,7 @@ def really_run(
         Path(f"{root}{path}").write_text(text)
     environment = {"PATH": f"{home}/bin:/usr/bin:/bin", "ROOT": str(root)}
     environment |= {"UNKNOWN_KEY": node.unknown_key, "REFUSES_DRAIN": "yes" * node.refuses_drain}
+    environment["HAS_QUORUM"] = "yes" * has_quorum
     done = subprocess.run(["sh", "-c", script, "sh", *arguments], input=stdin, env=environment)
     left = {"/" / file.relative_to(root): file for file in root.rglob("*") if file.is_file()}
     return done.returncode, {path: file.read_text() for path, file in left.items()}
@@ -91,7 +98,7 @@ def test_an_error_of_consul_does_not_make_the_owners_drain_ours(tmp_path: Path) 
     drained = Node("alder", "10.0.0.1", drained_by="owner")
     empty_archive = bytes(10240)
     result = really_run(
-        tmp_path, drained, maintenance.DRAIN_SCRIPT, ("unreadable", ""), empty_archive
+        tmp_path, drained, maintenance.DRAIN_SCRIPT, ("key", ""), empty_archive, has_quorum=False
     )
     assert result == (Exit.WAITING, files_of(drained))
 
@@ -114,7 +121,8 @@ def test_each_script_of_a_push_does_what_its_copy_does(
     ) -> int:
         if script not in names:
             return simulate(shell, node, script, arguments, stdin)
-        real = really_run(tmp_path, node, script, arguments, stdin)
+        has_quorum = shell.model.has_quorum("consul")
+        real = really_run(tmp_path, node, script, arguments, stdin, has_quorum=has_quorum)
         exit_code = simulate(shell, node, script, arguments, stdin)
         compared[names[script]] += 1
         if real != (exit_code, files_of(node)):

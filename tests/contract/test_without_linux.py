@@ -36,11 +36,9 @@ COMMAND_LINES = (
 LINUX_ADAPTERS = {
     "clock.py",  # for the uptime
     "firewall.py",
-    "registry.py",
     "local_network.py",
     "overlay.py",
     "tools.py",  # to write a backup, not to read one
-    "systemd.py",
     "local_probes.py",
 }
 
