@@ -42,7 +42,7 @@ write_files:
       "script": "/var/lib/cloud/scripts/per-boot/nodeagent",
       "engine": "docker.io",
       "secrets": "/opt/nodeagent/user-data/secrets.json",
-      "url": "https://example.com/nodeagent-0.5.0-x86_64.pyz",
+      "url": "https://example.com/nodeagent-0.6.0-x86_64.pyz",
       "sha256": "0000000000000000000000000000000000000000000000000000000000000000"
     }
 - path: /opt/nodeagent/user-data/bootstrap.py

@@ -255,6 +255,16 @@ FLAGS_OF_0_5 = {
     "move": "--plan --yes --directory --ask",
     "uninstall": "--without --plan --yes --force --without-keys",
 }
+#: All flags of the commands to which release 0.6.0 has added some.
+FLAGS_OF_0_6 = {
+    "deploy": "--name --plan --timeout --prune --profile --env-file --json --print-fixes",
+    "ps": "--json",
+    "restore": f"{FLAGS_OF_0_4['restore']} --backup-first",
+    "rollback": "--list --to --plan --yes --timeout",
+    "self-test": "--json",
+    "tunnel": "--local --node",
+    "undeploy": "--verbose --volumes --plan --yes",
+}
 
 
 def action_of(parser: Parser, typed: str) -> argparse.Action:
@@ -276,6 +286,7 @@ def action_of(parser: Parser, typed: str) -> argparse.Action:
         ),
         *FLAGS_OF_0_4.items(),
         *FLAGS_OF_0_5.items(),
+        *FLAGS_OF_0_6.items(),
     ],
 )
 def test_released_flags_keep_their_abbreviations(
