@@ -37,7 +37,7 @@ def test_the_first_deployment_pulls_from_a_private_registry(reader: Developer) -
 
 
 def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
-    reader: Developer, machines: dict[str, Machine]
+    reader: Developer,
 ) -> None:
     laptop = reader.laptop
     laptop.must("mkdir -p data/pages && echo Welcome > data/pages/index")
@@ -49,7 +49,7 @@ def test_a_compose_file_is_deployed_with_its_fixes_and_its_files_are_copied(
     [(first, second)] = re.findall(r"# +(tar .*\|)\n *# +(nodeagent exec .*)", fixes)
     laptop.must(f"{first}\n{second.replace('DIR', 'demo')}")
     assert reader.in_container("wiki_web", "cat /data/pages/index") == "Welcome"
-    machines["server1"].sh("docker stack rm wiki")
+    laptop.must("nodeagent undeploy demo wiki --volumes --yes")
 
 
 def test_an_image_is_built_and_deployed_without_the_clusters_keys(reader: Developer) -> None:
