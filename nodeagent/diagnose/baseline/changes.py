@@ -31,6 +31,7 @@ from nodeagent.diagnose.baseline.snapshots import (
     parse_snapshot,
     without_implied,
 )
+from nodeagent.machine.swarm.services import short_image
 
 # -- Changes as JSON
 
@@ -120,6 +121,9 @@ def describe_change(difference: ItemDifference) -> str:
     """Return `mount /data is gone: it was /dev/sdb ext4 rw`, and the like."""
     subject, name, before, after = difference
     title = f"{_SUBJECT_TITLES.get(subject, subject)} {name}".strip()
+    if name.endswith(": image"):
+        before = before and Item(short_image(before.value))
+        after = after and Item(short_image(after.value))
     if subject == "file":
         description = _describe_file_change(before, after)
     elif before is None:

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import MIB
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, FileReference
+from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, FileReference, short_image
 
 #: A change of `task` or `endpoint` restarts tasks; one of `placement` those that no longer meet it.
 Part = Literal["task", "placement", "endpoint", "service"]
@@ -22,7 +22,6 @@ Field = tuple[str, str]  # its path in the spec, and the item if it is a list or
 
 _CONTAINER = "TaskTemplate.ContainerSpec"
 _SECOND_NS = 10**9
-_DIGEST_LENGTH = len("sha256:") + 12
 
 
 def _duration(value_ns: int) -> str:
@@ -39,11 +38,6 @@ def _processors(value: int) -> str:
 
 def _boolean(value: bool) -> str:
     return str(value).lower()
-
-
-def short_image(image: str) -> str:
-    name, at, digest = image.partition("@")
-    return f"{name}{at}{digest[:_DIGEST_LENGTH]}"
 
 
 def _mount(mount: JsonObject) -> str:

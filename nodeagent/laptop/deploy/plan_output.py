@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.laptop.deploy.fields import short_image
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.service_plan import ServiceChange
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import short_image
 
 
 def plan_lines(plan: Plan) -> list[str]:

@@ -38,6 +38,8 @@ DEFAULT_HEALTH_INTERVAL_S = 30.0
 DEFAULT_HEALTH_TIMEOUT_S = 30
 DEFAULT_HEALTH_RETRIES = 3
 
+_SHORT_DIGEST_LENGTH = len("sha256:") + 12
+
 
 # -- Task templates
 
@@ -383,3 +385,9 @@ class SwarmTask(JsonView):
     def lifetime_s(self) -> float:
         """The time from its creation to its last change, including the restart delay."""
         return self.updated_at - self.created_at
+
+
+def short_image(image: str) -> str:
+    """Return an image with 12 digits of its digest. A whole digest does not fit into a line."""
+    name, at, digest = image.partition("@")
+    return f"{name}{at}{digest[:_SHORT_DIGEST_LENGTH]}"

@@ -139,6 +139,13 @@ def test_a_changed_file_is_described_by_what_differs(after: Item | None, message
     )
 
 
+def test_a_changed_image_is_described_with_short_digests() -> None:
+    before, after = (Item(f"shop:1@sha256:{digit * 64}") for digit in "ab")
+    assert changes.describe_change(ItemDifference("service", "web: image", before, after)) == (
+        "service web: image is shop:1@sha256:bbbbbbbbbbbb, and was shop:1@sha256:aaaaaaaaaaaa"
+    )
+
+
 def test_a_digest_has_no_text_and_nothing_of_one_machine_or_secret() -> None:
     files = {
         "/etc/apt/sources.list": FILE,
