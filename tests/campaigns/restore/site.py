@@ -44,7 +44,7 @@ def deploy(server: Machine, constraints: str = "", stack: str = "site") -> None:
 
 def create_tables(node: Machine, service: str = "site_db") -> None:
     """The table's rows are in the second volume, and its log is in the first."""
-    node.sh(f"docker exec {volumes.container(node, service)} chown postgres /tables")
+    volumes.run_in(node, service, "chown", "postgres", "/tables")
     volumes.query(node, "CREATE TABLESPACE second LOCATION '/tables'", service)
     volumes.query(node, "CREATE TABLE words (word text) TABLESPACE second", service)
 

@@ -108,7 +108,7 @@ def test_an_encrypted_cluster_with_volumes_is_upgraded_under_a_client(
     task = volumes.container(worker, "web")
 
     def write_page(text: str) -> None:
-        worker.sh(f"docker exec {task} sh -c 'echo {text} >/www/index.html'")
+        volumes.run_in(worker, "web", "sh", "-c", f"echo {text} >/www/index.html")
 
     def wait_page(text: str) -> None:
         curl = ("curl", "-sm5", f"http://{server.address}")

@@ -175,14 +175,14 @@ def test_a_lost_nodes_volume_is_restored_on_another_or_given_up(owner: Owner) ->
     server.sh("docker node update --label-add disk=fast worker1")
     worker = owner["worker1"]
     for name in ("notes", "cache"):
-        worker.sh(f"docker exec {volumes.container(worker, name)} touch /data/kept")
+        volumes.run_in(worker, name, "touch", "/data/kept")
     site.back_up(owner)
     owner.destroy("worker1")
     said = owner.laptop.must("nodeagent remove demo worker1 --destroyed --yes")
     [advice] = [each for each in volumes.commands_in(said) if " notes --node " in each]
     [label] = owner.refused(advice)
     server.sh(label)
-    assert server.sh(f"docker exec {volumes.container(server, 'notes')} ls /data") == "kept"
+    assert volumes.run_in(server, "notes", "ls", "/data") == "kept"
 
     owner.rent({"worker1": 41})
     owner.laptop.must("nodeagent add demo --replace --open worker1 192.0.2.41 10.10.0.41")
@@ -190,7 +190,7 @@ def test_a_lost_nodes_volume_is_restored_on_another_or_given_up(owner: Owner) ->
     backups.wait_said(server, "nodeagent diagnose cache", "waits for its volumes to be restored")
     owner.laptop.must(empty)
     worker = owner["worker1"]
-    assert worker.sh(f"docker exec {volumes.container(worker, 'cache')} ls /data") == ""
+    assert volumes.run_in(worker, "cache", "ls", "/data") == ""
 
 
 def test_storage_that_is_away_is_named_at_once(owner: Owner) -> None:

@@ -103,9 +103,9 @@ def test_a_restore_fails_if_the_service_dies_on_its_data(owner: Owner) -> None:
         f"{CREATE} --name notes --constraint node.hostname==worker1 --mount src=notes,dst=/data "
         f"{cluster.BOX_IMAGE} {NOTES}"
     )
-    worker.sh(f"docker exec {volumes.container(worker, 'notes')} touch /data/kept")
+    volumes.run_in(worker, "notes", "touch", "/data/kept")
     (owner.laptop.home / "good").write_text(site.back_up(owner))
-    worker.sh(f"docker exec {volumes.container(worker, 'notes')} touch /data/poison")
+    volumes.run_in(worker, "notes", "touch", "/data/poison")
     site.back_up(owner)
     _undo, diagnose = owner.refused("nodeagent restore demo notes")
     assert "keep ending" in owner.laptop.type(diagnose)
@@ -131,4 +131,4 @@ def test_an_interrupted_restore_gets_another_backup_as_it_advises(owner: Owner) 
     said = owner.laptop.must(resume)
     assert "Not running at the time of the backup: broken" in said
     assert "notes" in said.partition("Up: ")[2]
-    assert worker.sh(f"docker exec {volumes.container(worker, 'notes')} ls /data") == "kept"
+    assert volumes.run_in(worker, "notes", "ls", "/data") == "kept"

@@ -39,7 +39,7 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
             f"{volumes.CREATE} --name notes --constraint node.role==worker --stop-signal KILL "
             f"--mount src=notes,dst=/data {cluster.BOX_IMAGE} sleep 1d"
         )
-        worker.sh(f"docker exec {volumes.container(worker, 'notes')} touch /data/kept")
+        volumes.run_in(worker, "notes", "touch", "/data/kept")
         site.create_tables(made["server3"])
         site.insert(made["server3"], "production")
         server.sh("docker service update -d --constraint-rm node.hostname==server3 site_db")
@@ -121,7 +121,7 @@ def test_four_machines_are_restored_onto_one_while_a_pipeline_deploys(owner: Own
     assert "notes" not in volumes.started_containers(server)
     [admit] = owner.refused(volumes.commands_in(said)[0])
     server.sh(admit)
-    assert server.sh(f"docker exec {volumes.container(server, 'notes')} ls /data") == "kept"
+    assert volumes.run_in(server, "notes", "ls", "/data") == "kept"
     owner.laptop.must(RESTORE)
 
 

@@ -7,6 +7,7 @@ import importlib
 import itertools
 import json
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,7 +18,7 @@ import yaml
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images, pages
-from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.host import CommandError, Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
 from tests.lab.standins import repositories, standin_images
 from tests.lab.standins.account import let_in, make_laptop
@@ -222,10 +223,21 @@ def container(machine: Machine, service: str) -> str:
     return wait_until(running, 240, f"{service} to run on {machine.name}")
 
 
+def run_in(machine: Machine, service: str, *argv: str) -> str:
+    """Run a command in a service's container. The Engine refuses while a backup has paused it."""
+    deadline = time.monotonic() + 240
+    while True:
+        command = ("docker", "exec", container(machine, service), *argv)
+        try:
+            return machine.run(*command, timeout_s=240).stdout.strip()
+        except CommandError as error:
+            if "is paused, unpause" not in str(error) or time.monotonic() > deadline:
+                raise
+
+
 def query(machine: Machine, sql: str, service: str = "db") -> str:
     psql = ("psql", "--username=app", "--tuples-only", "--no-align", f"--command={sql}")
-    answer = machine.run("docker", "exec", container(machine, service), *psql, timeout_s=240)
-    return answer.stdout.strip()
+    return run_in(machine, service, *psql)
 
 
 # -- A client that writes while a database moves
