@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -45,14 +45,14 @@ def wait_tasks(manager: Machine, service: str, count: int) -> None:
 
 
 @contextlib.contextmanager
-def new_machines(lab: Lab) -> Iterator[list[Machine]]:
+def new_machines(lab: Lab, names: Iterable[str] = ADDRESSES) -> Iterator[list[Machine]]:
     """The servers and then the worker, switched off."""
     with contextlib.ExitStack() as undo:
         lab.run("ip", "address", "add", LAPTOP, "dev", BRIDGE)
         undo.callback(lab.run, "ip", "address", "delete", LAPTOP, "dev", BRIDGE)
         machines = []
-        for name, address in ADDRESSES.items():
-            private = address.replace("192.0.2", "10.10.0")
+        for name in names:
+            private = ADDRESSES[name].replace("192.0.2", "10.10.0")
             machine = lab.machine(name, address=private, own_kernel=True)
             undo.callback(machine.destroy)
             if name == WITHOUT_DOCKER:
@@ -64,24 +64,35 @@ def new_machines(lab: Lab) -> Iterator[list[Machine]]:
         yield machines
 
 
-def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Reader:
-    """Boot the machines, and follow the README until the application answers."""
+def booted(lab: Lab, nodes: list[Machine], home: Path) -> Laptop:
+    """Boot the machines, and return a laptop that can log in to them."""
     key = make_laptop(home)
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
-    reader = Reader(Laptop(lab, home, environment), README, TIMEOUT_S)
-    hand_over_consul = owners_account.without_a_registry(home)
+    with_image = "server2" if len(nodes) > 1 else nodes[0].name
+    hand_over_consul = owners_account.without_a_registry(home, with_image)
     for machine in nodes:
         let_in(machine, ADDRESSES[machine.name], key)
         hand_over_consul(machine)
         machine.boot()
+    return Laptop(lab, home, environment)
+
+
+def deploy_application(reader: Reader, nodes: list[Machine]) -> None:
+    """Follow the README until the application answers."""
     reader.follow(before="nodeagent bootstrap")
     for machine in nodes:
         assert machine.wait_booted(TIMEOUT_S) == "running"
         has_docker = bool(machine.sh("command -v dockerd", check=False))
         assert has_docker == (machine.name != WITHOUT_DOCKER)
     reader.follow(before="# hello.yaml")
-    cluster.on_all(nodes, f"curl -sSf {lab.serve(standin_images.archive('caddy:2'))} | docker load")
+    image = reader.laptop.lab.serve(standin_images.archive("caddy:2"))
+    cluster.on_all(nodes, f"curl -sSf {image} | docker load")
     reader.follow(before="sed -i")
+
+
+def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Reader:
+    reader = Reader(booted(lab, nodes, home), README, TIMEOUT_S)
+    deploy_application(reader, nodes)
     return reader
 
 

@@ -13,7 +13,7 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins.account import Account, make_laptop
 
 
-def without_a_registry(home: Path) -> Callable[[Machine], None]:
+def without_a_registry(home: Path, server: str = "server2") -> Callable[[Machine], None]:
     """Have a server play a registry's part for Consul's image; returns what prepares a machine."""
     archive = images.consul_archive()
     digest = cluster.digest(archive)
@@ -22,7 +22,7 @@ def without_a_registry(home: Path) -> Callable[[Machine], None]:
     (home / "demo/cluster.yaml").write_text(options)
 
     def prepare(machine: Machine) -> None:
-        if machine.name == "server2":
+        if machine.name == server:
             kept = machine.state / "images"
             kept.mkdir(parents=True)
             shutil.copy(archive, kept / digest)
