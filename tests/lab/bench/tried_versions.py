@@ -72,11 +72,6 @@ SETUPS = {
         "are not. Ubuntu's kernels and profiles are not tested.",
     ),
 }
-#: The result of a set-up that has run, for as long as its whole test has not passed.
-PARTIAL_RESULTS = {
-    "apparmor": "in part, on 2027-01-05: all of this worked, but `diagnose` timed out under "
-    "emulation, and the journal was not searched for denials",
-}
 WORKFLOW = (
     "The GitHub Actions workflow `.github/workflows/ubuntu.yml` makes one-node clusters of "
     "GitHub's runners with Ubuntu 22.04, Ubuntu 24.04 and arm64. It has never run on GitHub. The "
@@ -146,8 +141,6 @@ def _setups(results: Mapping[str, str]) -> str:
     lines = [SETUPS_HEAD, "| set-up | test | how | result |", "|---|---|---|---|"]
     for name, (title, how) in SETUPS.items():
         result = _cell(results.get(name, ""))
-        if name not in results:
-            result = PARTIAL_RESULTS.get(name, result)
         lines.append(f"| {title} | `test_{name}.py` | {how} | {result} |")
     return "\n".join(lines)
 
