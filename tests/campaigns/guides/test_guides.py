@@ -18,7 +18,7 @@ from tests.campaigns.guides.conftest import (
 )
 from tests.lab.rig import pages
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios.volumes import Owner
+from tests.lab.scenarios.volumes import Owner, wait_forgotten
 from tests.lab.standins import pebble, standin_images
 from tests.lab.standins.laptop import Background
 from tests.lab.standins.reader import Reader
@@ -193,6 +193,7 @@ def test_every_row_and_file_arrives_from_another_machine(
     """Without the project and its volumes, server1 is the new cluster."""
     empty = f"{COMPOSE} down --volumes; docker volume prune --all --force; rm -r /srv/shop"
     owner["server1"].sh(empty, timeout_s=TIMEOUT_S)
+    wait_forgotten(owner["server1"], "server1", "shop_database")
     owner.rent({"old": 31})
     start_shop(owner["old"])
     before = data_in_compose(owner["old"])

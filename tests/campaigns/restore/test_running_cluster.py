@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.core.errors import Exit
-from nodeagent.shared.records.volume_records import location_label
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import wait_until
@@ -151,9 +150,7 @@ def test_a_renamed_stack_gets_the_data_on_another_node(owner: Owner) -> None:
     site.deploy(server, "node.role==manager", "shop")
     assert site.has_no_table(server, "shop_db")
     # Until worker1 has reported the deletion, `--as` asks about changes since the backup.
-    labels = "docker node inspect -f {{.Spec.Labels}} worker1"
-    removed = [location_label(name) for name in ("site_database", "site_tables")]
-    wait_until(lambda: not any(each in server.sh(labels) for each in removed), 120, "the report")
+    volumes.wait_forgotten(server, "worker1", "site_database", "site_tables")
     said = owner.laptop.must(f"{RESTORE} site --as shop")
     assert site.rows(server, "shop_db") == "kept early unsaved last"
     [aside] = re.findall(r"shop_database is back.*What it had before is in (\S+)", said)

@@ -16,6 +16,7 @@ from typing import Any
 import yaml
 
 from nodeagent.core import paths
+from nodeagent.shared.records.volume_records import location_label
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images, pages
 from tests.lab.rig.host import CommandError, Waiting, wait_until
@@ -140,6 +141,16 @@ def wait_released(server: Machine) -> None:
         return "nodeagent.volumes" not in left or Waiting(left)
 
     wait_until(is_released, 120, "the constraints and labels to be removed")
+
+
+def wait_forgotten(server: Machine, node: str, *names: str) -> None:
+    """Wait until a node has reported that these volumes are deleted, and has lost their labels."""
+
+    def is_unlabelled() -> bool | Waiting:
+        labels = server.sh(f"docker node inspect -f {{{{.Spec.Labels}}}} {node}")
+        return not any(location_label(name) in labels for name in names) or Waiting(labels)
+
+    wait_until(is_unlabelled, 120, f"{node} to report the deleted volumes")
 
 
 def started_containers(machine: Machine) -> list[str]:
