@@ -42,6 +42,8 @@ class ServiceSpec:
     depends_on: Mapping[str, Condition] = field(default_factory=dict)
     is_implied_job: bool = False  # it is a job only because another service awaits its completion
     keeps_digest: bool = False  # while its tag is the same, as with `pull_policy: missing`
+    #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
+    required_paths: Collection[str] = ()
 
     @cached_property
     def service(self) -> SwarmService:

@@ -113,7 +113,6 @@ def outcome(file: Path, counts: Counter[str]) -> str:
         return "refused"
     counts["accepted, but needs variables or files from the user"] += needs_input
     findings = examine(read(paths, variables))[1]
-    counts["accepted, but needs paths on the nodes"] += bool(findings.node_paths)
     counts["accepted, with warnings"] += bool(findings.warnings)
     counts["accepted, and the override removes a key"] += "!reset null" in paths[-1].read_text()
     return "accepted with the override" if paths[1:] else "accepted as it is"

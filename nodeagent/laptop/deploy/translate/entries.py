@@ -31,7 +31,6 @@ class Findings:
     fixable: dict[Entry, Problem] = field(default_factory=dict)
     warnings: list[Problem] = field(default_factory=list)
     ignored_keys: set[str] = field(default_factory=set)
-    node_paths: set[str] = field(default_factory=set)  # of bind mounts; Compose would create them
     notes: list[str] = field(default_factory=list)
 
 

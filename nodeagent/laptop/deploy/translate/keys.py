@@ -216,7 +216,7 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "services.*.volumes.*.bind": {
         "propagation": _translated(),
         "recursive": _translated("`enabled` and `disabled`; the others get a warning"),
-        "create_host_path": _ignored("a task does not start if its node lacks the path"),
+        "create_host_path": _translated("with `false`, a path that no node has is refused"),
         "selinux": _ignored("the nodes' Engines do not use SELinux labels by default"),
     },
     "services.*.volumes.*.tmpfs": _each("size mode"),

@@ -15,7 +15,6 @@ from nodeagent.machine.model import JsonObject
 SHARED_MEMORY = "/dev/shm"
 _PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]+", re.ASCII)  # moby, daemon/names/names.go
-_SYSTEM_PATH = re.compile(r"/(dev|etc|lib|proc|run|sys|tmp|usr|var/(run|log|lib/docker)|)(/|$)")
 _TMPFS_DEFAULTS = ("", "rw", "noexec", "nosuid", "nodev", "defaults", "relatime")
 
 
@@ -47,6 +46,16 @@ def file_system(service: Entry) -> tuple[JsonObject, list[FileSpec]]:
         by_name = sorted((spec for _, spec in pairs), key=itemgetter(f"{kind.title()}Name"))
         result |= fields(**{f"{kind.title()}s": by_name})
     return result, local_files
+
+
+def required_paths(service: Entry) -> tuple[str, ...]:
+    """Return the nodes' paths that a service mounts with `create_host_path: false`."""
+    paths = []
+    for mount in service["volumes"]:
+        is_on_node = mount["type"].value == "bind" and not local_paths.is_local(mount)
+        if is_on_node and mount["source"] and mount["bind"]["create_host_path"].value is False:
+            paths.append(mount["source"].value)
+    return tuple(paths)
 
 
 def _check_targets(targets: Iterable[tuple[Entry, str]]) -> None:
@@ -81,7 +90,8 @@ def _mount(mount: Entry) -> JsonObject:
 def _volume_fields(mount: Entry) -> JsonObject:
     own = mount["volume"]
     if not mount["source"]:
-        return fields(VolumeOptions=fields(Labels=own["labels"].value or None) or None)
+        options = fields(NoCopy=own["nocopy"].value or None, Labels=own["labels"].value or None)
+        return fields(VolumeOptions=options or None)
     volume = mount.resource("volumes", mount["source"].value)
     if volume is None:
         return {}
@@ -104,8 +114,6 @@ def _bind_fields(mount: Entry) -> JsonObject:
     source, recursive = mount["source"], mount["bind"]["recursive"]
     if not (source.value or "").startswith("/") and not source.is_reported:
         mount.refuse("the source of a bind mount must be an absolute path on the nodes")
-    elif source and not _SYSTEM_PATH.match(source.value):
-        mount.findings.node_paths.add(source.value)
     if recursive.value in ("writable", "readonly"):
         recursive.warn(f"`recursive: {recursive.value}` has no effect: a Swarm cannot apply it")
     options = fields(

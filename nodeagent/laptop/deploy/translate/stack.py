@@ -16,7 +16,7 @@ from nodeagent.laptop.deploy.translate.container import container_spec
 from nodeagent.laptop.deploy.translate.dependencies import awaited_to_complete, dependencies
 from nodeagent.laptop.deploy.translate.entries import Entry, Findings, fields
 from nodeagent.laptop.deploy.translate.keys import check_keys
-from nodeagent.laptop.deploy.translate.mounts import file_system
+from nodeagent.laptop.deploy.translate.mounts import file_system, required_paths
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.volumes.mounts import SharedStorage
 
@@ -88,6 +88,7 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
             depends_on={f"{stack}_{key}": how for key, how in edges[entry.key].items()},
             is_implied_job=is_implied_job,
             keeps_digest=entry["pull_policy"].value in _KEEPING_POLICIES,
+            required_paths=required_paths(entry),
         )
         services.append(service)
     return services, list(local_files.values())
@@ -136,9 +137,6 @@ def _notes(findings: Findings) -> list[str]:
     if findings.ignored_keys:
         keys = ", ".join(sorted(findings.ignored_keys))
         notes.insert(0, f"Ignoring keys that have no effect in a Swarm: {keys}.")
-    if findings.node_paths:
-        paths = ", ".join(sorted(findings.node_paths))
-        notes.append(f"A Swarm does not create these paths, so the nodes must have them: {paths}.")
     return notes
 
 

@@ -97,11 +97,18 @@ def test_a_pull_policy_keeps_the_digest():
     assert keeps == [True, True, True, False, False]
 
 
-def test_paths_that_compose_would_create_on_the_node_get_a_note():
-    stack = specs(web("volumes: ['/srv/a:/a', '/var/run/docker.sock:/b', '/:/c']"))
-    assert stack.notes == [
-        "A Swarm does not create these paths, so the nodes must have them: /srv/a."
-    ]
+def test_only_a_path_that_must_not_be_created_is_required():
+    strict = "{type: bind, source: /srv/b, target: /b, bind: {create_host_path: false}}"
+    stack = specs(web(f"volumes: ['/srv/a:/a', {strict}]"))
+    assert stack.services[0].required_paths == ("/srv/b",)
+    assert not stack.notes
+
+
+def test_an_anonymous_volume_keeps_its_options():
+    stack = specs(
+        web("volumes: [{type: volume, target: /a, volume: {nocopy: true, labels: [a=b]}}]")
+    )
+    assert field(stack, "Mounts")[0]["VolumeOptions"] == {"NoCopy": True, "Labels": {"a": "b"}}
 
 
 # -- Configs and secrets
