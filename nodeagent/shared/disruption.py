@@ -312,7 +312,7 @@ def _movable_tasks(swarm: SwarmListing, service: SwarmService) -> Iterator[Local
     with_room = {name for name in suitable if not limit or counts[name] < limit}
     lacks_limit = service.replicas == 1 and pins.lacks_limit(service)
     # A task that is only assigned has no data yet.
-    started = [task for task in tasks if task.state in ("starting", "running")]
+    started = [task for task in tasks if task.has_container]
     for name in sorted({swarm.node_of(task).name for task in started}):
         if with_room - {name}:
             yield LocalData(service.name, name, hostnames, lacks_limit=lacks_limit)

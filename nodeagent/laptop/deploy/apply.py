@@ -288,9 +288,7 @@ class Applier:
 
 def live_tasks(swarm: SwarmListing) -> list[SwarmTask]:
     """Return the tasks that have a container or may get one, on the nodes that still report."""
-    tasks = [
-        task for task in swarm.tasks if task.is_active or task.state in ("starting", "running")
-    ]
+    tasks = [task for task in swarm.tasks if task.is_active or task.has_container]
     return [task for task in tasks if swarm.node_of(task).state == "ready"]
 
 

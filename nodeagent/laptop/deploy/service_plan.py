@@ -257,7 +257,7 @@ def _plan_job(change: ServiceChange, active: Sequence[SwarmTask]) -> ServiceChan
     """A job runs in every deployment, but a run that is in progress is not begun again."""
     if change.differences:
         return change
-    if any(task.state in ("starting", "running") for task in active):
+    if any(task.has_container for task in active):
         return replace(change, reason="its job is still running")
     return replace(change, action="run")
 

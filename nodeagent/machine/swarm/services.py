@@ -103,6 +103,17 @@ class Mount(JsonView):
     volume_labels = mapping("VolumeOptions.Labels")
     driver = text("VolumeOptions.DriverConfig.Name")
     driver_options = mapping("VolumeOptions.DriverConfig.Options")
+    subpath = text("VolumeOptions.Subpath")
+    propagation = text("BindOptions.Propagation")
+
+    @property
+    def is_anonymous(self) -> bool:
+        return self.kind == "volume" and not self.source
+
+    @property
+    def path(self) -> str:
+        """Its target, in the form in which the Engine compares targets."""
+        return posixpath.normpath(self.target)
 
     @property
     def data_name(self) -> str:
@@ -365,6 +376,11 @@ class SwarmTask(JsonView):
     def is_running(self) -> bool:
         """Whether it is running and should be. Its health check, if any, has passed."""
         return self.is_wanted and self.state == "running"
+
+    @property
+    def has_container(self) -> bool:
+        """Whether its container has started and has not ended, even if it is being stopped."""
+        return self.state in ("starting", "running")
 
     @property
     def is_active(self) -> bool:

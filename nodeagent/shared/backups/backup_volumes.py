@@ -25,9 +25,11 @@ from nodeagent.shared.records.volume_records import (
     WantedVolume,
 )
 from nodeagent.shared.volumes.mounts import (
+    BINDS_LABEL,
     DISPOSABLE_LABEL,
     NOTHING_SHARED,
     SharedStorage,
+    label_of,
     local_mounts,
     tasks_per_node,
 )
@@ -35,7 +37,6 @@ from nodeagent.shared.volumes.mounts import (
 if TYPE_CHECKING:
     from nodeagent.shared.backups.contents import Backup
 
-BINDS_LABEL = "nodeagent.backup.binds"  # true: its writable bind mounts are backed up, too
 DUMP_LABEL = "nodeagent.backup.dump"  # a shell command that runs in its container before a backup
 _LABELS = (BINDS_LABEL, DUMP_LABEL, DISPOSABLE_LABEL)
 MAX_NAMES = 12  # in a sentence
@@ -49,9 +50,8 @@ def backup_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def backed_up_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return a service's mounts with local data; bind mounts only if it has BINDS_LABEL."""
-    labels = service.template.labels | service.labels
-    has_binds = str(labels.get(BINDS_LABEL)).lower() == "true"
+    """Return a service's mounts with local data; bind mounts unless BINDS_LABEL is false."""
+    has_binds = label_of(service, BINDS_LABEL) != "false"
     return [each for each in local_mounts(service, shared) if has_binds or each.kind == "volume"]
 
 
@@ -71,13 +71,14 @@ def is_pinned(service: SwarmService) -> bool:
 
 def is_single(service: SwarmService) -> bool:
     """Whether a service has its data on one node at a time: it has one task, or shares a pin."""
-    shares_pin = is_pinned(service) and not tasks_per_node(service)
-    return not service.is_global and (service.replicas <= 1 or shares_pin)
+    if service.is_global:
+        return is_pinned(service)
+    return service.replicas <= 1 or (is_pinned(service) and not tasks_per_node(service))
 
 
 def named_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
     """Return the volumes whose location can be recorded: those without a template in their name."""
-    sources = [mount.data_name for mount in backed_up_mounts(service, shared)]
+    sources = [mount.data_name for mount in local_mounts(service, shared)]
     return [name for name in dict.fromkeys(sources) if "{{" not in name]
 
 
@@ -88,7 +89,7 @@ def single_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED
 
 def mounts(service: SwarmService, volume: str) -> bool:
     """Whether a service has data in a volume of this name."""
-    return any(is_source_of(mount.source, volume) for mount in backed_up_mounts(service))
+    return any(is_source_of(mount.source, volume) for mount in local_mounts(service))
 
 
 def users(services: Mapping[str, SwarmService], volumes: Collection[str]) -> list[SwarmService]:

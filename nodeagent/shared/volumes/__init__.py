@@ -1,6 +1,7 @@
 """The rules for the services' data, which all commands and reports share.
 
-- mounts.py says which mounts have data on a single node.
+- mounts.py says what each mount is: data, shared storage, the machine's own, or disposable.
+- sharing.py finds the services that share files, and have to run on one node.
 - pins.py has the constraint that keeps a service with its volume.
 - node_report.py builds what a node reports on its volumes and plain containers.
 - locations.py reads these reports, and the records of where each volume is.

@@ -135,16 +135,16 @@ class _Judge:
             elif service not in self.change.removed:
                 others.append(writer)
         return VolumeFacts(
-            name,
-            status,
-            homes,
-            self.locations.location_of(name),
-            self.locations.users.get(name, []),
-            present,
-            writers.running_conflicts(present),
-            self._stopping_tasks.get(directory, []),
-            planned,
-            writers.added_conflicts(planned, replaced, others),
+            name=name,
+            status=status,
+            homes=homes,
+            location=self.locations.location_of(name),
+            users=self.locations.users.get(name, []),
+            writers=present,
+            conflicts=writers.running_conflicts(present),
+            stopping=self._stopping_tasks.get(directory, []),
+            planned_writers=planned,
+            added_conflicts=writers.added_conflicts(planned, replaced, others),
         )
 
     @cached_property
@@ -201,8 +201,7 @@ class _Judge:
         service_ids = {each.id for each in swarm.services if each.is_global or each.replicas}
         found: dict[str, list[SwarmTask]] = {}
         for task in swarm.tasks:
-            has_container = task.state in ("starting", "running")
-            is_stopping = has_container and not task.is_wanted
+            is_stopping = task.has_container and not task.is_wanted
             is_orphan = task.is_active and task.service_id not in service_ids
             if (is_stopping or is_orphan) and task.node_id in swarm.ready_ids:
                 for mount in task.template.mounts:

@@ -173,7 +173,7 @@ class Locations:
         replicated = [
             volume
             for volume, services in self.mounted_by.items()
-            if not all(service.is_global for service in services)
+            if not all(service.is_global and not is_pinned(service) for service in services)
         ]
         return sorted({*replicated, *self.history.volumes, *self.history.per_node, *named})
 
@@ -260,7 +260,7 @@ class Locations:
                 own = [task for task in tasks if task.node_id == node.id]
                 if not own or node in self.nodes_of(volume):
                     continue
-                is_running = any(t.is_wanted and t.state in ("starting", "running") for t in own)
+                is_running = any(task.is_wanted and task.has_container for task in own)
                 has_completed = own[-1] is tasks[-1] and own[-1].state == "complete"
                 if is_running or (has_completed and self._has_copy(node, volume)):
                     wrong[volume] = node
@@ -308,7 +308,7 @@ class Locations:
 def _wants_copy_per_node(service: SwarmService) -> bool:
     """Whether a service's spec spreads its tasks over nodes that each have their own volume."""
     is_spread = service.replicas > 1 and tasks_per_node(service) > 0
-    return service.is_global or (is_spread and not is_pinned(service))
+    return (service.is_global or is_spread) and not is_pinned(service)
 
 
 def _writers_or_all(services: Sequence[SwarmService], volume: str) -> Sequence[SwarmService]:

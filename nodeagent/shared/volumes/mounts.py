@@ -1,10 +1,16 @@
-"""Decides which of a service's mounts have data that exists on only one node."""
+"""Says what each mount of a service is: data, shared storage, the machine's own, or disposable.
+
+`classify` is the one answer for `deploy`, backups, drains and `diagnose`. The other functions
+select mounts by that answer.
+"""
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import PurePosixPath
+from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
@@ -12,16 +18,40 @@ from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import Mount, SwarmService
 
+MountClass = Literal[
+    "data",  # it exists on one node, and must be kept
+    "shared",  # it is on storage that other nodes can mount too
+    "machine",  # the machine provides it, as it does Docker's socket
+    "disposable",  # it may be lost
+]
+
 #: A label of a service or a volume, which declares that its data may be lost.
 DISPOSABLE_LABEL = "nodeagent.disposable"
 #: A label of a service or a container: others can safely write to its volumes at the same time.
 CONCURRENT_LABEL = "nodeagent.concurrent"
+#: A label of a service. With `false`, its bind mounts are not backed up. With `true`, even those
+#: below the machine's own directories are data.
+BINDS_LABEL = "nodeagent.backup.binds"
 
-# Paths that are specific to each machine, such as Docker's socket, or that are cleared at boot.
-_SYSTEM_PATHS = (
-    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
-    *("/etc/localtime", "/etc/timezone"),
+# Kernel interfaces, and the sockets of the machine's daemons.
+_INTERFACES = re.compile(
+    r"/|/(proc|sys|dev(?!/shm/))(/.*)?|/tmp|/etc/(localtime|timezone)"
+    r"|(/var)?/run(/(docker|containerd|dbus|lock|log|netns|systemd|udev|utmp|xtables)\b.*)?"
 )
+_CLEARED_AT_BOOT = re.compile(r"(/run|/var/run|/tmp|/dev/shm)/.+")
+# The system's files, and their parents. Monitoring and log collectors often mount them without
+# `:ro`. A program's own directory below /etc or /usr/local, such as /etc/letsencrypt, is data.
+_SYSTEM_FILES = re.compile(
+    r"/(etc|opt|var|var/lib|var/log|usr/local)"
+    r"|/(bin|boot|lib|lib64|sbin|opt/nodeagent|var/log/journal"
+    r"|usr(?!/local/)|usr/local/(bin|lib|sbin|share)"
+    r"|var/lib/(apt|containerd|dbus|docker|dpkg|nodeagent|systemd)"
+    r"|etc/(ca-certificates|docker|group|hostname|hosts|machine-id|nodeagent|os-release|passwd|pki"
+    r"|resolv\.conf|shadow|ssh|ssl|systemd))(/.*)?"
+)
+_LOGS = re.compile(r"/var/log/.+")
+# In a container, these are for files that a program can recreate (Filesystem Hierarchy Standard).
+_TEMPORARY_TARGETS = re.compile(r"(/dev|/run|/tmp|/var/cache|/var/run|/var/tmp)(/.*)?")
 # Types in the mount table, and in a volume's option `type`, that other machines can mount too.
 _SHARED_FILE_SYSTEM = re.compile(
     r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
@@ -43,11 +73,11 @@ class SharedStorage:
         for mount in parse_mount_table(mount_table):
             if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
                 paths.append(mount.mount_point)
-        names = [
-            volume["Name"]
-            for volume in volumes
-            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
-        ]
+        names = []
+        for volume in volumes:
+            options = nested_object(volume, "Options")
+            if _classify_volume(volume.get("Driver"), options, paths) != "data":
+                names.append(volume["Name"])
         return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
 
     @classmethod
@@ -59,21 +89,71 @@ class SharedStorage:
 NOTHING_SHARED = SharedStorage()
 
 
-def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
-    """Return the named volumes and writable bind mounts whose data is on a single node.
+def classify(
+    service: SwarmService, mount: Mount, shared: SharedStorage = NOTHING_SHARED
+) -> MountClass:
+    """Return what one of the `real_mounts` of a service is."""
+    found = classify_source(mount, shared)
+    if mount.kind == "bind" and found != "shared":
+        if mount.is_read_only:
+            return "machine"
+        if label_of(service, BINDS_LABEL) == "true" and _can_be_kept(mount.source):
+            found = "data"
+    if mount.is_anonymous and (service.is_job or _is_temporary(mount)):
+        return "disposable"
+    is_exempt = is_disposable(service) or _is_true(mount.volume_labels, DISPOSABLE_LABEL)
+    return "disposable" if is_exempt and found != "machine" else found
 
-    Anonymous volumes are left out, because every new task gets an empty one.
+
+def classify_source(mount: Mount, shared: SharedStorage = NOTHING_SHARED) -> MountClass:
+    """Return what a mount is for a service that writes to it, if no label says otherwise."""
+    if mount.kind == "bind":
+        found = classify_path(mount.source, shared.paths)
+        # With shared propagation, the service mounts a file system there for the whole machine.
+        return "machine" if found != "shared" and mount.propagation.endswith("shared") else found
+    if mount.kind != "volume":
+        return "shared" if mount.kind == "cluster" else "disposable"
+    found = _classify_volume(mount.driver, mount.driver_options, shared.paths)
+    return "shared" if found == "data" and mount.source in shared.volumes else found
+
+
+def classify_path(path: str, shared_paths: Iterable[str] = ()) -> MountClass:
+    """Like `classify_source`, for a path on a node."""
+    path = _normalized(path)
+    if any(map(PurePosixPath(path).is_relative_to, shared_paths)):
+        return "shared"
+    if _INTERFACES.fullmatch(path) or _SYSTEM_FILES.fullmatch(path):
+        return "machine"
+    return "disposable" if is_cleared_at_boot(path) or is_log(path) else "data"
+
+
+def real_mounts(service: SwarmService, image_volumes: Iterable[str] = ()) -> list[Mount]:
+    """Return a service's mounts, and the anonymous volumes that the Engine adds for its image.
+
+    Only a mount at the very same path replaces a volume of the image; one at its parent does not.
     """
-    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
-        return []
-    return [mount for mount in service.template.mounts if _has_local_data(mount, shared)]
+    mounts = service.template.mounts
+    targets = {mount.path for mount in mounts}
+    added = sorted(set(map(_normalized, image_volumes)) - targets)
+    return [*mounts, *(Mount({"Type": "volume", "Target": target}) for target in added)]
+
+
+def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
+    """Return the named volumes and the bind mounts that are data."""
+    named = [mount for mount in service.template.mounts if mount.source]
+    return [mount for mount in named if classify(service, mount, shared) == "data"]
+
+
+def anonymous_mounts(service: SwarmService, image_volumes: Iterable[str] = ()) -> list[Mount]:
+    """Return the anonymous volumes that are data. A Swarm gives each new task empty ones."""
+    anonymous = [mount for mount in real_mounts(service, image_volumes) if mount.is_anonymous]
+    return [mount for mount in anonymous if classify(service, mount) == "data"]
 
 
 def shared_mounts(service: SwarmService, shared: SharedStorage) -> list[Mount]:
-    """Return the named volumes and bind mounts whose data is on shared storage."""
-    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
-        return []
-    return [mount for mount in service.template.mounts if _has_shared_data(mount, shared)]
+    """Return the named volumes and the bind mounts that are on shared storage."""
+    mounts = [mount for mount in service.template.mounts if mount.kind != "cluster"]
+    return [mount for mount in mounts if classify(service, mount, shared) == "shared"]
 
 
 def has_data(service: SwarmService) -> bool:
@@ -91,9 +171,26 @@ def is_per_replica(mount: Mount) -> bool:
     return re.search(r"{{[^}]*\.Task\.Slot\b", mount.source) is not None
 
 
+def is_cleared_at_boot(path: str) -> bool:
+    return _CLEARED_AT_BOOT.fullmatch(_normalized(path)) is not None
+
+
+def is_log(path: str) -> bool:
+    return _LOGS.fullmatch(_normalized(path)) is not None
+
+
 def is_concurrent(service: SwarmService) -> bool:
-    labels = {**service.template.labels, **service.labels}
-    return str(labels.get(CONCURRENT_LABEL)).lower() == "true"
+    return label_of(service, CONCURRENT_LABEL) == "true"
+
+
+def is_disposable(service: SwarmService) -> bool:
+    both = (service.labels, service.template.labels)
+    return any(_is_true(labels, DISPOSABLE_LABEL) for labels in both)
+
+
+def label_of(service: SwarmService, name: str) -> str:
+    """Return a label of a service, or else of its containers, in lower case."""
+    return str(service.labels.get(name, service.template.labels.get(name, ""))).lower()
 
 
 def tasks_per_node(service: SwarmService) -> int:
@@ -108,42 +205,33 @@ def device_of(options: Mapping[str, str]) -> str:
     return str(options.get("device", "")) if is_bind else ""
 
 
-def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
-    if not mount.source:
-        return False
-    if mount.kind == "bind":
-        return not mount.is_read_only and _is_local_path(mount.source, shared.paths)
-    if _is_disposable(mount.volume_labels) or mount.source in shared.volumes:
-        return False
-    is_local = _is_local_volume(mount.driver, mount.driver_options, shared.paths)
-    return mount.kind == "volume" and is_local
+def _can_be_kept(path: str) -> bool:
+    return not (_INTERFACES.fullmatch(_normalized(path)) or is_cleared_at_boot(path))
 
 
-def _has_shared_data(mount: Mount, shared: SharedStorage) -> bool:
-    if mount.kind == "bind":
-        return any(map(PurePosixPath(mount.source).is_relative_to, shared.paths))
-    is_in_memory = mount.driver_options.get("type") == "tmpfs"
-    is_system_path = not _is_local_path(device_of(mount.driver_options), ())
-    if not mount.source or _is_disposable(mount.volume_labels) or is_in_memory or is_system_path:
-        return False
-    return mount.kind == "volume" and not _has_local_data(mount, shared)
+def _is_temporary(anonymous: Mount) -> bool:
+    return anonymous.is_read_only or _TEMPORARY_TARGETS.fullmatch(anonymous.path) is not None
 
 
-def _is_local_volume(
+def _classify_volume(
     driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
-) -> bool:
-    """Whether a volume is local. Plugins count as shared, except those like `local-persist`."""
+) -> MountClass:
+    """Plugins count as shared storage, except those like `local-persist`."""
     if "local" not in (driver or "local"):
-        return False
+        return "shared"
     if device := device_of(options):
-        return _is_local_path(device, shared_paths)
+        found = classify_path(device, shared_paths)
+        # A volume is meant to be kept, even if its directory is among the system's files.
+        return "data" if found != "shared" and _can_be_kept(device) else found
     file_system = options.get("type", "")
-    return file_system != "tmpfs" and not _SHARED_FILE_SYSTEM.fullmatch(file_system)
+    if _SHARED_FILE_SYSTEM.fullmatch(file_system):
+        return "shared"
+    return "disposable" if file_system == "tmpfs" else "data"
 
 
-def _is_local_path(path: str, shared_paths: Iterable[str]) -> bool:
-    return not any(map(PurePosixPath(path).is_relative_to, (*_SYSTEM_PATHS, *shared_paths)))
+def _normalized(path: str) -> str:
+    return posixpath.normpath(f"/{path.lstrip('/')}")
 
 
-def _is_disposable(labels: Mapping[str, str]) -> bool:
-    return str(labels.get(DISPOSABLE_LABEL)).lower() == "true"
+def _is_true(labels: Mapping[str, str], name: str) -> bool:
+    return str(labels.get(name)).lower() == "true"

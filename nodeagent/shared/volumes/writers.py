@@ -9,7 +9,6 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import PurePosixPath
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -20,6 +19,7 @@ from nodeagent.shared.records.volume_records import PlainContainer
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import (
     SharedStorage,
+    classify_path,
     device_of,
     is_concurrent,
     is_per_replica,
@@ -31,8 +31,6 @@ from nodeagent.shared.volumes.mounts import (
 #: of the same stack file that write to the same volumes, separated by commas.
 PARTNERS_LABEL = "nodeagent.writes-with"
 
-# Monitoring and log collectors mount these directories of the machine, often without `:ro`.
-_MACHINE_PATHS = ("/boot", "/etc", "/lib", "/usr", "/var/lib/docker", "/var/log")
 _PER_SERVICE = re.compile(r"{{[^}]*\.(Service\.|Task\.(ID|Name)\b)")  # in a mount's source
 # How long Docker's client may take from one service of a file to the next. It asks the registry
 # about each image, so this is short only if nothing else distinguishes the two services.
@@ -105,8 +103,7 @@ def directory_of(source: str, options: Mapping[str, str], devices: Mapping[str, 
 
 def is_data(directory: str) -> bool:
     """Whether a result of `directory_of` can hold one program's data that others could reach."""
-    path = PurePosixPath(directory)
-    is_of_machine = directory == "/" or any(map(path.is_relative_to, _MACHINE_PATHS))
+    is_of_machine = directory.startswith("/") and classify_path(directory) != "data"
     return not is_of_machine and not _PER_SERVICE.search(directory)
 
 

@@ -133,7 +133,7 @@ def _volumes_of_stopping_tasks(swarm: SwarmListing) -> frozenset[str]:
     stopping = [
         task
         for task in swarm.tasks
-        if task.state in ("starting", "running") and task.node_id in swarm.ready_ids
+        if task.has_container and task.node_id in swarm.ready_ids
         if not task.is_wanted or task.service_id not in services
     ]
     mounts = [mount for task in stopping for mount in task.template.mounts]

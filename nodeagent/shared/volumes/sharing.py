@@ -1,0 +1,75 @@
+"""Finds the services that share files on a node, and therefore have to run on the same one.
+
+Under Compose, all containers that mount a volume or a path see the same files and sockets. In a
+Swarm, each node has its own. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterator, Sequence
+from pathlib import PurePosixPath
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.volumes.mounts import (
+    NOTHING_SHARED,
+    SharedStorage,
+    classify,
+    classify_source,
+    device_of,
+)
+
+
+@frozen_dataclass
+class SharingGroup:
+    """Services that are connected by what they mount, directly or through each other."""
+
+    services: Sequence[SwarmService]
+    sources: Sequence[str]  # the volumes and paths that connect them; none for a single service
+
+
+def sharing_groups(
+    services: Sequence[SwarmService], shared: SharedStorage = NOTHING_SHARED
+) -> list[SharingGroup]:
+    """Return groups in which each service occurs once. A path is shared with its parents too."""
+    users: dict[str, dict[str, bool]] = {}  # whether each service writes to it, by the place
+    for service in services:
+        for place, mount in node_places(service, shared):
+            writes = users.setdefault(place, {})
+            writes[service.name] = writes.get(service.name, False) or not mount.is_read_only
+    groups = {service.name: SharingGroup([service], []) for service in services}
+    for place, own in users.items():
+        for outer in _enclosing(place):
+            others = users.get(outer, {})
+            is_written = any(own.values()) or any(others.values()) or not place.startswith("/")
+            if others and is_written and len({*own, *others}) > 1:
+                _merge(groups, [*others, *own], outer)
+    return list({id(group): group for group in groups.values()}.values())
+
+
+def node_places(service: SwarmService, shared: SharedStorage) -> Iterator[tuple[str, Mount]]:
+    """Yield a service's mounts of which each node has its own, each with its path or volume name.
+
+    What belongs to the machine is left out, and so is a source that differs from task to task.
+    """
+    for mount in service.template.mounts:
+        if mount.kind not in ("bind", "volume") or not mount.source or "{{" in mount.source:
+            continue
+        is_data = classify(service, mount, shared) == "data"
+        if is_data or classify_source(mount, shared) in ("data", "disposable"):
+            path = mount.source if mount.kind == "bind" else device_of(mount.driver_options)
+            yield (posixpath.normpath(path) if path else mount.source), mount
+
+
+def _enclosing(place: str) -> list[str]:
+    parents = PurePosixPath(place).parents if place.startswith("/") else ()
+    return [place, *map(str, parents)]
+
+
+def _merge(groups: dict[str, SharingGroup], names: Sequence[str], source: str) -> None:
+    parts = {id(groups[name]): groups[name] for name in names}.values()
+    services = [service for part in parts for service in part.services]
+    sources = [each for part in parts for each in part.sources]
+    merged = SharingGroup(services, list(dict.fromkeys([*sources, source])))
+    groups.update(dict.fromkeys((service.name for service in services), merged))
