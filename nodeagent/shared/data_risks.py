@@ -16,6 +16,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.records.volume_records import location_label
 from nodeagent.shared.volumes.mounts import (
     SharedStorage,
     is_concurrent,
@@ -122,11 +123,12 @@ def find_left_data(
 ) -> LeftData | None:
     """Return the first task of a service that has left its data behind; `tasks` is its history.
 
-    This applies to replicas and bind mounts. For a volume whose location is recorded, the record is
-    used instead.
+    This applies to replicas, and to bind mounts that have no record of their location. Otherwise
+    that record is used instead.
     """
-    if backup_volumes.single_volumes(service):
-        return None
+    for name in backup_volumes.single_volumes(service):
+        if not name.startswith("/") or any(location_label(name) in each.labels for each in nodes):
+            return None
     nodes_by_id = {node.id: node for node in nodes}
     own = [task for task in tasks if task.service_id == service.id]
     own.sort(key=lambda task: task.created_at)

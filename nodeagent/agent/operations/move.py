@@ -39,7 +39,7 @@ from nodeagent.shared.records.volume_records import (
 from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locks import DataLock
-from nodeagent.shared.volumes.mounts import local_mounts
+from nodeagent.shared.volumes.mounts import BINDS_LABEL, local_mounts
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.spec.spec import NodeSpec
 
@@ -413,7 +413,7 @@ def _check_movable(service: SwarmService, records: ClusterRecords, source: str) 
     movable = backup_volumes.single_volumes(service, shared)
     for mount in mounts:
         if mount.data_name not in movable:
-            fix = f"give the service the label {backup_volumes.BINDS_LABEL}=true"
+            fix = f"remove its label {BINDS_LABEL}"
             fix = "it has a template in its name" if "{{" in mount.source else fix
             raise RefusedError(f"{mount.source} of {service.name} would stay behind: {fix}")
 

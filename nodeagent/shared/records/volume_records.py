@@ -20,9 +20,9 @@ from nodeagent.shared.records.backup_records import is_overdue
 from nodeagent.shared.records.kv_keys import Name
 
 NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node a new repository
-# Of these records. Release 0.3.0 has 1, 0.4.0 has 2, and 0.5.0 has 3. Raise it whenever a grant
-# changes, or servers of two releases would keep overwriting each other's grants.
-FORMAT = 4
+# Of these records. Release 0.3.0 has 1, 0.4.0 has 2, 0.5.0 has 3, and 0.6.0 has 4. Raise it
+# whenever a grant changes, or servers of two releases would keep overwriting each other's grants.
+FORMAT = 5
 MIN_RESTORE_FORMAT = 2  # a node needs this to restore
 MIN_SAVE_FORMAT = 3  # and this to save or to move its volumes
 LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is

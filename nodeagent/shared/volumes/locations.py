@@ -19,7 +19,6 @@ from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import (
-    backed_up_mounts,
     is_pinned,
     is_source_of,
     named_volumes,
@@ -33,11 +32,18 @@ from nodeagent.shared.records.volume_records import (
     RepositoryRecord,
     VolumeIdentity,
     VolumeRestore,
+    location_constraint,
     location_label,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
-from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, tasks_per_node, writes_to
+from nodeagent.shared.volumes.mounts import (
+    NOTHING_SHARED,
+    SharedStorage,
+    local_mounts,
+    tasks_per_node,
+    writes_to,
+)
 
 
 @frozen_dataclass
@@ -139,7 +145,8 @@ class Locations:
         """Return the volumes of which a service needs the one live copy."""
         if _wants_copy_per_node(service):
             return []
-        volumes = named_volumes(service, self.shared)
+        named = named_volumes(service, self.shared)
+        volumes = [volume for volume in named if not self.has_own_copy(service, volume)]
         if service.replicas == 1 or is_pinned(service):
             return volumes
         return [
@@ -148,12 +155,36 @@ class Locations:
             if len(self.nodes_of(volume)) == 1 or not self.is_per_node(volume)
         ]
 
+    def has_own_copy(self, service: SwarmService, path: str) -> bool:
+        """Whether a service's bind mount only has the same path as another's on another node.
+
+        Unrelated services often use a path such as /data, each on its own node.
+        """
+        if not path.startswith("/") or _has_pin(service, path):
+            return False
+        others = [each for each in self.mounted_by.get(path, []) if each.name != service.name]
+        homes = {node.id for node in self.nodes_of(path)}
+        if not others or homes & self.allowed_ids(service):
+            return False
+        return any(self._are_apart(service, other) for other in others)
+
+    def _are_apart(self, service: SwarmService, other: SwarmService) -> bool:
+        """Whether constraints separate two services, or they are unrelated and run apart."""
+        if self.allowed_ids(service).isdisjoint(self.allowed_ids(other)):
+            return True
+        own_ids = {task.node_id for task in self.swarm.assigned_tasks(service)}
+        other_ids = {task.node_id for task in self.swarm.assigned_tasks(other)}
+        is_related = bool(service.stack) and service.stack == other.stack
+        return not is_related and bool(own_ids and other_ids) and own_ids.isdisjoint(other_ids)
+
     def is_per_node(self, volume: str) -> bool:
         """Whether replicas have used a volume on several nodes, so that each copy has its own data.
 
         That lasts when they are scaled down or removed, until a service is pinned to one copy.
         """
         services = self.mounted_by.get(volume, [])
+        if any(self.has_own_copy(service, volume) for service in services):
+            return True
         for service in _writers_or_all(services, volume):
             node_ids = {task.node_id for task in self.swarm.assigned_tasks(service)}
             if _wants_copy_per_node(service) or (service.replicas > 1 and len(node_ids) > 1):
@@ -288,7 +319,7 @@ class Locations:
     def _sources_per_node(self) -> set[str]:
         """The mounts of the services whose specs ask for a copy on each node, even readers."""
         services = filter(_wants_copy_per_node, self.swarm.services)
-        return {mount.source for each in services for mount in backed_up_mounts(each)}
+        return {mount.source for each in services for mount in local_mounts(each)}
 
     @cached_property
     def _reports(self) -> dict[str, LocalVolumes | None]:
@@ -309,6 +340,10 @@ def _wants_copy_per_node(service: SwarmService) -> bool:
     """Whether a service's spec spreads its tasks over nodes that each have their own volume."""
     is_spread = service.replicas > 1 and tasks_per_node(service) > 0
     return (service.is_global or is_spread) and not is_pinned(service)
+
+
+def _has_pin(service: SwarmService, volume: str) -> bool:
+    return pins.is_among(location_constraint(volume), service.template.constraints)
 
 
 def _writers_or_all(services: Sequence[SwarmService], volume: str) -> Sequence[SwarmService]:

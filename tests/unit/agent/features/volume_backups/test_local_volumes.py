@@ -8,10 +8,10 @@ from nodeagent.agent.features.volume_backups import local_volumes
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
-from nodeagent.shared.backups.backup_volumes import BINDS_LABEL, is_source_of
+from nodeagent.shared.backups.backup_volumes import is_source_of
 from nodeagent.shared.backups.storage import parse_variables
 from nodeagent.shared.records.volume_records import VolumeState
-from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL, NOTHING_SHARED
+from nodeagent.shared.volumes.mounts import BINDS_LABEL, DISPOSABLE_LABEL, NOTHING_SHARED
 
 
 def task(service: str, *sources: str, is_writable: bool = True) -> ListedContainer:
@@ -30,14 +30,14 @@ def task(service: str, *sources: str, is_writable: bool = True) -> ListedContain
 
 def test_the_volumes_of_tasks_are_backed_up_for_as_long_as_they_exist() -> None:
     containers = [
-        task("db", "tables", "/srv/unasked", "nfs", "a" * 64),
+        task("db", "tables", "/srv/declined", "nfs", "a" * 64),
         task("files", "/srv/files", "/var/run/docker.sock"),
         task("cache", "cache"),
         task("", "standalone"),
     ]
     volumes = {name: Volume({"Name": name}) for name in ("tables", "cache", "standalone", "idle")}
     volumes["nfs"] = Volume({"Options": {"type": "nfs"}})
-    of_services = {"files": {BINDS_LABEL: "true"}, "cache": {DISPOSABLE_LABEL: "true"}}
+    of_services = {"db": {BINDS_LABEL: "false"}, "cache": {DISPOSABLE_LABEL: "true"}}
     labels = local_volumes.labels_by_service(containers, of_services)
     known = [VolumeState(name, (), 1, taken_at=2) for name in ("idle", "removed", "cache")]
     states = local_volumes.select(known, containers, volumes, labels, NOTHING_SHARED, 3)
