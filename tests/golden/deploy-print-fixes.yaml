@@ -9,8 +9,8 @@ services:
     # reserve a number of CPUs.
     cpu_shares: !reset null
     volumes:
-      # The volume uploads-1e7611 replaces ./uploads, and starts empty.
-      # It does not contain what is mounted separately: ./uploads/empty.
+      # The volume uploads-1e7611 replaces ./uploads, and starts empty. If the
+      # data is on a node, write its full path there instead.
       # The files in ./uploads are NOT copied.
       # If the service needs them to start, add them to its image instead.
       # Otherwise copy them after you have deployed, unless they belong to a
@@ -18,20 +18,20 @@ services:
       #   tar -C uploads -cf - . |
       #     nodeagent exec CLUSTER shop_web -- tar -C /data -xf -
       - "uploads-1e7611:/data"
+      # ./conf.d becomes a read-only directory with a config for each of its
+      # files. If you add a file, add it here too.
+      - {"type": "tmpfs", "target": "/etc/conf.d", "read_only": true}
+      - "./conf.d/a:/etc/conf.d/a:ro"
+      - "./conf.d/b/c:/etc/conf.d/b/c:ro"
       # ./site.conf is now read-only, so that it is deployed as a config. The
       # service cannot change it.
       - "./site.conf:/etc/site.conf:ro"
       # ~/.netrc is now read-only, so that it is deployed as a config. The
       # service cannot change it.
       - "~/.netrc:/root/.netrc:ro"
-      # ./conf.d becomes an empty directory with a config for each of its files.
-      # If you add a file, add it here too.
-      - {"type": "tmpfs", "target": "/etc/conf.d"}
-      - "./conf.d/a:/etc/conf.d/a:ro"
-      - "./conf.d/b/c:/etc/conf.d/b/c:ro"
     # 127.0.0.1:9000:9000 is removed, because a Swarm would publish it on all
-    # addresses. Other services still reach the port. To reach it from your
-    # computer:
+    # addresses. Services on its networks still reach web:9000, but programs
+    # on the node do not. To reach it from your computer:
     #   nodeagent tunnel CLUSTER shop_web 9000 --local 9000
     # This list replaces the service's ports, so edit them here from now on.
     ports: !override
@@ -39,21 +39,19 @@ services:
       - {"target": 22, "published": "2222", "protocol": "tcp", "mode": "host"}
   db:
     volumes:
-      # The volume postgres-822665 replaces ./postgres, and starts empty.
+      # The volume uploads-1e7611 replaces ./uploads, and starts empty. If the
+      # data is on a node, write its full path there instead.
+      - "uploads-1e7611:/uploads:ro"
+      # The volume postgres-822665 replaces ./postgres, and starts empty. If the
+      # data is on a node, write its full path there instead.
       # The files in ./postgres are NOT copied.
       # They seem to include a database, whose files must not be copied while it
       # runs. Dump it, deploy, and load the dump with `nodeagent exec`: see
       # "Import an existing database" in the manual's page about deploy.
       - "postgres-822665:/var/lib/postgresql/data"
-      # The volume uploads-1e7611 replaces ./uploads, and starts empty.
-      # It does not contain what is mounted separately: ./uploads/empty.
-      - "uploads-1e7611:/uploads:ro"
-      # The volume uploads-empty-7dafa0 replaces ./uploads/empty, and starts
-      # empty.
-      - "uploads-empty-7dafa0:/empty:ro"
     # 127.0.0.1:5432:5432 is removed, because a Swarm would publish it on all
-    # addresses. Other services still reach the port. To reach it from your
-    # computer:
+    # addresses. Services on its networks still reach db:5432, but programs on
+    # the node do not. To reach it from your computer:
     #   nodeagent tunnel CLUSTER shop_db 5432 --local 5432
     ports: !reset []
 
@@ -62,5 +60,3 @@ volumes:
   uploads-1e7611: {}
   # For ./postgres
   postgres-822665: {}
-  # For ./uploads/empty
-  uploads-empty-7dafa0: {}

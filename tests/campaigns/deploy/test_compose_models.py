@@ -32,7 +32,7 @@ KNOWN_DIFFERENCES = {
 def with_all_variables(file):
     example = Example([file], {"HOME": "/home/me", "PWD": str(file.parent)})
     project = example.read()
-    for name in re.findall(r"variable (\w+) is", str([project.problems, project.warnings])):
+    for name in re.findall(r"variable (\w+) is", str(project.problems)):
         example.environment[name] = "/srv/" if "PATH" in name else "1"
     return example
 

@@ -20,6 +20,8 @@ def with_env_files(service: Node, variables: Mapping[str, str]) -> Node:
     for name, node in service.get("environment", {}).items():
         is_inherited = node.value is None and not node.is_left_out
         own[name] = node.with_value(node.scope.variables.get(name)) if is_inherited else node
+        if is_inherited:
+            node.scope.use.names.add(name)
     if own:
         environment = service.value["environment"].with_value(own)
         service = service.with_value(service.value | {"environment": environment})
@@ -34,7 +36,6 @@ def _fold(service: Node, files_key: str, key: str, outer: Mapping[str, str]) -> 
     if listed is None:
         return service
     problems = [problem for node in listed.walk() for problem in node.problems]
-    warnings = [warning for node in listed.walk() for warning in node.warnings]
     found: dict[str, Node] = {}
     for entry in unique_items(listed):
         file = entry.child("path") if isinstance(entry.value, dict) else entry
@@ -44,7 +45,7 @@ def _fold(service: Node, files_key: str, key: str, outer: Mapping[str, str]) -> 
         if not entry.get("required", True) and not os.path.exists(path):
             continue
         if entry.get("format", "raw") not in ("raw", ""):
-            warnings.append(
+            problems.append(
                 entry.place.problem("", "`format` is unknown", "write `raw`, or remove it")
             )
         try:
@@ -52,7 +53,7 @@ def _fold(service: Node, files_key: str, key: str, outer: Mapping[str, str]) -> 
                 variables = read_raw_env_file(path, outer)
             else:
                 earlier = {name: node.value for name, node in found.items()}
-                variables = read_env_file(path, outer, problems, earlier)
+                variables = read_env_file(path, outer, problems, earlier, entry.scope.use)
         except SpecError as error:
             problems += problems_at(entry, error, "")
             continue
@@ -61,7 +62,7 @@ def _fold(service: Node, files_key: str, key: str, outer: Mapping[str, str]) -> 
             entry.scope.counter.add(value)
             found[name] = Node(value, entry.place, entry.scope, name)
     entries = dict(service.value)
-    entries[files_key] = listed._replace(value=[], problems=(*problems,), warnings=(*warnings,))
+    entries[files_key] = listed._replace(value=[], problems=(*problems,))
     own = service.value.get(key, listed)
     if not own.problems:
         kept = {
@@ -92,6 +93,7 @@ def read_content(entry: Node, problems: list[Problem]) -> bytes | None:
     if variable is None:
         return None
     name, scope = variable.value, variable.scope
+    scope.use.names.add(name)
     if scope.variables.get(name):
         return _as_bytes(scope.variables[name])
     if name.isidentifier() and "$" not in variable.written:

@@ -11,7 +11,7 @@ from typing import Any
 
 from nodeagent.core.errors import Problem, UsageError
 from nodeagent.core.file_limits import MAX_BYTES
-from nodeagent.laptop.deploy.read import defaults
+from nodeagent.laptop.deploy.read import defaults, values
 from nodeagent.laptop.deploy.read.contents import read_content, with_env_files
 from nodeagent.laptop.deploy.read.merge import unique_items
 from nodeagent.laptop.deploy.read.nodes import Node, Scope
@@ -21,13 +21,11 @@ from nodeagent.spec import document
 
 MAX_PROJECT_VALUES = 500_000  # in all files, with every alias, include and `extends` written out
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
+PROFILES_VARIABLE = "COMPOSE_PROFILES"
 
 _STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-#: 0.5.0 did not read these keys of a service, so their problems are only warnings.
-_LENIENT_KEYS = (
-    *("build", "container_name", "depends_on", "develop", "expose", "platform", "pull_policy"),
-    "restart",
-)
+#: These keys of a service have no effect in a Swarm, so a wrong value in them cannot matter.
+_UNUSED_KEYS = ("build", "develop", "expose")
 _ZERO_KEYS = re.compile(r"mem\w*|\w*size|delay|monitor")  # sizes and durations, which are texts
 
 
@@ -44,18 +42,17 @@ def read_project(
     Raises SpecError if one of the given files cannot be read or parsed, or if the files exceed a
     limit. Raises UsageError if the stack's name is invalid.
     """
-    sources = Sources()
+    sources = Sources(environment)
     directory = paths[0].parent
     env_file = env_files[-1] if env_files else directory / ".env"
     if not env_files and os.path.isfile(env_file):
         env_files = [env_file]
     variables = sources.read_env_files(env_files, dict(environment))
-    scope = Scope(
-        directory, variables, env_file, document.ValueCounter(MAX_PROJECT_VALUES, MAX_BYTES)
-    )
-    profiles = profiles or [
-        each.strip() for each in variables.get("COMPOSE_PROFILES", "").split(",")
-    ]
+    counter = document.ValueCounter(MAX_PROJECT_VALUES, MAX_BYTES)
+    scope = Scope(directory, variables, env_file, counter, sources.use)
+    if not profiles:
+        profiles = [each.strip() for each in variables.get(PROFILES_VARIABLE, "").split(",")]
+        sources.use.names.add(PROFILES_VARIABLE)
     try:
         name, former_name = _stack_names(sources, paths, scope, name)
         tree = sources.combine(paths, replace(scope, fallbacks={NAME_VARIABLE: name}))
@@ -74,7 +71,8 @@ def read_project(
         local_mounts=output.local_mounts,
         inactive_services=output.inactive_services,
         problems=_sorted(output.problems),
-        warnings=_sorted(output.warnings),
+        notes=[*sources.override_notes(), *(f"{note}." for note in _sorted(output.notes))],
+        local_devices=output.local_devices,
         former_name=former_name,
     )
 
@@ -97,6 +95,7 @@ def _stack_names(
     texts = [node.text for node in written if not node.is_left_out]
     former = texts[-1] if texts and texts[-1] else default
     name = scope.variables.get(NAME_VARIABLE, "")
+    scope.use.names.add(NAME_VARIABLE)
     if not _STACK_NAME.fullmatch(name):
         name = _checked_name(next((each for each in reversed(texts) if each), default))
     return name, former if former != name and _STACK_NAME.fullmatch(former) else None
@@ -119,10 +118,11 @@ class _Output:
     """Collects the parts of a `Project` while the merged tree is written as plain data."""
 
     problems: list[Problem] = field(default_factory=list)
-    warnings: list[Problem] = field(default_factory=list)
+    notes: list[Problem] = field(default_factory=list)
     places: dict[KeyPath, Place] = field(default_factory=dict)
     contents: dict[tuple[str, str], bytes] = field(default_factory=dict)
     local_mounts: dict[tuple[str, str], str] = field(default_factory=dict)
+    local_devices: dict[str, str] = field(default_factory=dict)
     inactive_services: list[str] = field(default_factory=list)
 
     def write_project(
@@ -144,6 +144,8 @@ class _Output:
                 entries[section] = self._read_resources(node, section, needless)
         for key, service in active.items():
             self._find_local_mounts(key, service)
+        for key, volume in tree.get("volumes", {}).items():
+            self._find_local_device(key, volume)
         model: dict[str, Any] = self._write(tree.with_value(entries), ())
         return model
 
@@ -175,6 +177,14 @@ class _Output:
             ):
                 self.local_mounts[key, mount.get("target")] = source.written
 
+    def _find_local_device(self, key: str, volume: Node) -> None:
+        for name, option in volume.get("driver_opts", {}).items():
+            if option.is_left_out:
+                continue
+            is_relative = name == "device" and option.text.startswith((".", "~"))
+            if is_relative or values.has_local_directory(option):
+                self.local_devices[key] = name
+
     def _write(self, node: Node, keys: KeyPath) -> Any:
         """Return a node as plain data, and record the places and problems of the nodes in it."""
         if isinstance(node.value, list):
@@ -201,16 +211,11 @@ class _Output:
         return entries
 
     def _report(self, node: Node, keys: KeyPath) -> None:
-        if not node.problems and not node.warnings:
-            return
-        self.warnings += _with_subject(node.warnings, keys)
-        problems = _with_subject(node.problems, keys)
-        if keys[0] == "services" and keys[2:] and keys[2] in _LENIENT_KEYS:
-            self.warnings += [
-                each._replace(message=f"ignored: {each.message}") for each in problems
-            ]
-        else:
-            self.problems += problems
+        if node.notes:
+            self.notes += _with_subject(node.notes, keys)
+        is_unused = keys[0] == "services" and len(keys) > 2 and keys[2] in _UNUSED_KEYS
+        if node.problems and not is_unused:
+            self.problems += _with_subject(node.problems, keys)
 
 
 def _is_active(service: Node, profiles: Collection[str]) -> bool:

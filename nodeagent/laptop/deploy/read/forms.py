@@ -73,12 +73,12 @@ def _record(fields: Mapping[str, Form], *, keeps: str = "", unknown: Form | None
     return read
 
 
-def _closed_record(fields: Mapping[str, Form], report: Callable[[Node, str, str], Node]) -> Form:
+def _closed_record(fields: Mapping[str, Form]) -> Form:
     """Return the form of a mapping that the later stages do not see, and so cannot check."""
 
     def unknown(node: Node) -> Node:
         nearest = difflib.get_close_matches(node.key[:100], fields, 1, 0)[0]
-        return report(node, f"`{node.key}` is an unknown key", f"did you mean `{nearest}`?")
+        return node.refused(f"`{node.key}` is an unknown key", f"did you mean `{nearest}`?")
 
     return _record(fields, unknown=unknown)
 
@@ -165,19 +165,6 @@ def _or_null(form: Form) -> Form:
     return lambda node: node if node.value is None else form(node)
 
 
-def _or_ignored(form: Form) -> Form:
-    """Return the form of a key at which 0.5.0 ignored a wrong value."""
-
-    def read(node: Node) -> Node:
-        try:
-            return form(node)
-        except FormError as error:
-            message = f"`{node.key}` is ignored, because it is not {error.expected}"
-            return node.ignored(message, f"such as {error.example}")
-
-    return read
-
-
 def _rounded_down(form: Form) -> Form:
     """Return the form of a whole number for which Docker's client also accepts a fraction."""
     return lambda node: form(
@@ -248,7 +235,7 @@ def _mount(node: Node) -> Node:
     source = node.child("source")
     if source and source.value and node.get("type") == "bind":
         from_variable = _HOME_OR_PWD.match(source.written)
-        is_local = not source.value.startswith(("/", "\\\\"))
+        is_local = not source.value.startswith(("/", "\\\\")) or values.has_local_directory(source)
         written = from_variable[0] if from_variable else source.value * is_local
         is_drive = re.match("[A-Za-z]:", source.value)
         entries["source"] = (source if is_drive else path(source))._replace(written=written)
@@ -427,13 +414,9 @@ _BLKIO = _record(
         ),
     }
 )
-_ENV_FILE = _closed_record(
-    {"path": text, "required": _or_ignored(boolean), "format": _or_ignored(text)}, Node.ignored
-)
-_EXTENDS = _closed_record(_each("service file", text), Node.refused)
-_INCLUDE = _closed_record(
-    {**_each("path env_file", _TEXT_OR_TEXTS), "project_directory": text}, Node.refused
-)
+_ENV_FILE = _closed_record({"path": text, "required": boolean, "format": text})
+_EXTENDS = _closed_record(_each("service file", text))
+_INCLUDE = _closed_record({**_each("path env_file", _TEXT_OR_TEXTS), "project_directory": text})
 
 _SERVICE = _record(
     {
@@ -476,7 +459,7 @@ _SERVICE = _record(
         "ports": _list(_required("target", _PORT), short_syntax.ports),
         "provider": _record({"type": text, "options": _named(_one_or_list(setting))}),
         "scale": count,
-        "shm_size": _or_ignored(size),
+        "shm_size": size,
         "stop_grace_period": duration,
         "storage_opt": _named(setting),
         "ulimits": _named(_ulimit),

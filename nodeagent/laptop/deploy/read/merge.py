@@ -54,7 +54,8 @@ def merge(base: Node, later: Node, keys: Keys = ()) -> Node:
         entries = _inherited_entries(base, later, keys[0])
     for key, inner in later.value.items():
         entries[key] = merge(entries[key], inner, (*keys, key)) if key in entries else inner
-    return later.with_value(entries)
+    # A problem of a whole service or resource belongs where it is defined, not in an override.
+    return later._replace(value=entries, place=base.place if keys else later.place)
 
 
 def unique_items(node: Node) -> list[Node]:
@@ -78,7 +79,7 @@ def without_tags(node: Node) -> Node:
 
 
 def _remains(node: Node) -> bool:
-    return not node.is_left_out or bool(node.problems or node.warnings)
+    return not node.is_left_out or bool(node.problems)
 
 
 def _is_replaced(base: Node, later: Node, keys: Keys) -> bool:
@@ -124,15 +125,7 @@ def _inherited_entries(base: Node, later: Node, section: str) -> dict[str, Node]
     origins = [_origin(each, section) for each in (rest, later)]
     if all(origins) and origins[0] != origins[1]:
         return {}
-    entries = dict(base.value)
-    name = base.child("name")
-    if section == "volumes" and "name" not in later.value and (name or base.get("external")):
-        key = "name" if name else "external"
-        message = f"keeps `{key}` from {entries[key].place.file}; nodeagent 0.5.0 dropped it"
-        hint = f"repeat `{key}` here; or, for the volume of 0.5.0, write `{key}: !reset`"
-        if key not in later.value:
-            entries[key] = entries[key]._replace(warnings=(later.place.problem("", message, hint),))
-    return entries
+    return dict(base.value)
 
 
 def _origin(resource: Node, section: str) -> str:

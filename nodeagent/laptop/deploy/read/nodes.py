@@ -14,7 +14,7 @@ import yaml
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.file_limits import STACK_FILE
 from nodeagent.laptop.deploy.read.project import Place
-from nodeagent.laptop.deploy.read.variables import expand_or_explain, read_text
+from nodeagent.laptop.deploy.read.variables import VariableUse, expand_or_explain, read_text
 from nodeagent.spec import document
 
 RESET, OVERRIDE = "!reset", "!override"
@@ -38,6 +38,7 @@ class Scope:
     variables: Mapping[str, str] = field(repr=False)
     env_file: Path  # where a missing variable should be set
     counter: document.ValueCounter  # of all files together
+    use: VariableUse  # of all files together
     fallbacks: Mapping[str, str] = field(default_factory=dict)  # for unset variables
 
 
@@ -51,7 +52,7 @@ class Node(NamedTuple):
     written: str = ""  # a single value's text, before its variables are expanded
     tag: str = ""  # RESET or OVERRIDE
     problems: tuple[Problem, ...] = ()  # they count only if no later file replaces the value
-    warnings: tuple[Problem, ...] = ()
+    notes: tuple[Problem, ...] = ()  # about a value that has its effect, but may surprise
     is_known: bool = False  # it is a list at a known key, so its items have canonical forms
     optional_keys: frozenset[str] = frozenset()  # Compose omits them if they are empty, 0 or false
 
@@ -78,7 +79,7 @@ class Node(NamedTuple):
 
     def with_tree(self, value: Any) -> Node:
         """Return plain data as nodes at this place. A mapping's keys with None are skipped."""
-        part = self._replace(tag="", warnings=())
+        part = self._replace(tag="", notes=())
         if isinstance(value, dict):
             keys = [key for key in value if value[key] is not None]
             return self.with_value({key: part.with_tree(value[key]) for key in keys})
@@ -91,12 +92,8 @@ class Node(NamedTuple):
     def refused(self, message: str, hint: str) -> Node:
         return self._replace(value=None, problems=(self.place.problem("", message, hint),))
 
-    def with_warning(self, message: str, hint: str) -> Node:
-        return self._replace(warnings=(*self.warnings, self.place.problem("", message, hint)))
-
-    def ignored(self, message: str, hint: str) -> Node:
-        """Return a value that is left out with a warning."""
-        return self.with_warning(message, hint)._replace(value=None, tag=RESET)
+    def with_note(self, message: str, hint: str) -> Node:
+        return self._replace(notes=(*self.notes, self.place.problem("", message, hint)))
 
     def walk(self) -> Iterator[Node]:
         """Yield this node and all nodes in it."""
@@ -216,6 +213,7 @@ def _build_scalar(source: yaml.ScalarNode, node: Node) -> Node:
     if _SURROGATE.search(text):
         return node.refused(f"`{node.key}` has an invalid \\u escape", "write the character itself")
     if "$" in text:
+        scope.use.add(text)
         text, reasons = expand_or_explain(text, scope.variables, scope.fallbacks, scope.env_file)
         scope.counter.add(text)
         problems = tuple(node.place.problem("", *reason) for reason in reasons)

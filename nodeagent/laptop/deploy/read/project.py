@@ -42,8 +42,9 @@ class Project:
     local_mounts: Mapping[tuple[str, str], str]
     inactive_services: Collection[str]  # the keys of services whose profiles are not selected
     problems: Sequence[Problem]
-    #: Values that are left out or may surprise, and that do not prevent a deployment.
-    warnings: Sequence[Problem] = ()
+    notes: Sequence[str] = ()  # whole sentences, about values that may surprise
+    #: The volumes whose `driver_opts` have a path on this computer, each with that option.
+    local_devices: Mapping[str, str] = field(default_factory=dict)
     #: The name that 0.5.0 chose for these files, if it differs. It ignored COMPOSE_PROJECT_NAME.
     former_name: str | None = None
 

@@ -13,6 +13,10 @@ from nodeagent.laptop.deploy.read import values
 from nodeagent.laptop.deploy.read.nodes import Node
 from nodeagent.laptop.deploy.read.values import FormError
 
+#: Of one service. Every node adds firewall rules for each published port, one by one.
+MAX_PORTS = 1024
+MANY_PORTS_HINT = "publish fewer ports, or replace ports with `network_mode: host`"
+
 _RANGE = r"[0-9]{1,9}(?:-[0-9]{1,9})?"
 _PORT = re.compile(
     rf"(?:(?:(?P<address>.*):)?(?P<published>{_RANGE})?:)?(?P<target>{_RANGE})"
@@ -35,6 +39,8 @@ def ports(node: Node) -> list[Node]:
     targets, published = _port_range(found["target"]), _port_range(found["published"])
     if not targets or (found["published"] and not published):
         raise error
+    if len(targets) > MAX_PORTS:
+        return [node.refused(f"a range has more than {MAX_PORTS} ports", MANY_PORTS_HINT)]
     numbers: list[str | None] = [str(each) for each in published] or [None] * len(targets)
     if len(targets) == 1 and len(published) > 1:
         numbers = [f"{published[0]}-{published[-1]}"]
@@ -99,7 +105,7 @@ def mount(node: Node) -> Node:
 def device(node: Node) -> Node:
     source, *rest = values.text(node).value.split(":")
     if len(rest) > 2:
-        return node.ignored("a device has too many colons", "write SOURCE:TARGET:PERMISSIONS")
+        return node.refused("a device has too many colons", "write SOURCE:TARGET:PERMISSIONS")
     target = rest[0] if rest and rest[0] else source
     permissions = rest[1] if len(rest) == 2 else "rwm"
     return node.with_tree({"source": source, "target": target, "permissions": permissions})
@@ -110,6 +116,6 @@ def hosts(node: Node) -> list[Node]:
     text = values.text(node).value
     host, separator, addresses = text.partition("=" if "=" in text else ":")
     if not host or not separator:
-        return [node.ignored("an item of `extra_hosts` has no address", "write HOST=ADDRESS")]
+        return [node.refused("an item of `extra_hosts` has no address", "write HOST=ADDRESS")]
     bare = [each.removeprefix("[").removesuffix("]") for each in addresses.split(",")]
     return [node.with_value(f"{host}={address}") for address in bare]

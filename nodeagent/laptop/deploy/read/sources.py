@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from nodeagent.laptop.deploy.read import forms, nodes, values
 from nodeagent.laptop.deploy.read.merge import merge, without_tags
 from nodeagent.laptop.deploy.read.nodes import Node, Scope
 from nodeagent.laptop.deploy.read.project import Place
-from nodeagent.laptop.deploy.read.variables import read_env_file
+from nodeagent.laptop.deploy.read.variables import VariableUse, read_env_file
 from nodeagent.spec import document
 
 MAX_INCLUDES = 1000  # a file counts each time that it is included
@@ -29,7 +29,10 @@ Link = tuple[int, str]  # in a chain of `extends`: the id of a file's content, a
 class Sources:
     """Reads each file once. Its methods raise LimitError if the files stand for too many values."""
 
-    def __init__(self) -> None:
+    def __init__(self, shell: Mapping[str, str]) -> None:
+        self.use = VariableUse()
+        self._shell = shell
+        self._overridden: dict[str, Path] = {}  # the env file whose value the shell replaces
         self.problems: list[Problem] = []  # those that belong to no value of the result
         self._parsed: dict[Path, list[yaml.Node] | SpecError] = {}
         self._base_files: dict[tuple[Path, int], Node] = {}  # by the path and the variables' id
@@ -62,9 +65,24 @@ class Sources:
     def read_env_files(self, paths: Sequence[Path], outer: dict[str, str]) -> dict[str, str]:
         """Return `outer` with the variables that only the files have; raises SpecError."""
         variables: dict[str, str] = {}
+        origins: dict[str, Path] = {}
         for path in paths:
-            variables |= read_env_file(path, outer, self.problems, variables)
+            own = read_env_file(path, outer, self.problems, variables, self.use)
+            variables |= own
+            origins |= dict.fromkeys(own, path)
+        for name, value in variables.items():
+            if self._shell.get(name, value) != value:
+                self._overridden[name] = origins[name]
         return variables | outer
+
+    def override_notes(self) -> list[str]:
+        """Return a sentence for each used variable that has another value in the shell."""
+        return [
+            f"The variable {name} comes from your shell, which overrides its value in {path}. "
+            f"To use the file's value, run `unset {name}`."
+            for name, path in sorted(self._overridden.items())
+            if name in self.use.names
+        ]
 
     # -- include
 
@@ -128,7 +146,7 @@ class Sources:
             return service.with_value(service.value | {"extends": failed})
         own = {name: inner for name, inner in service.value.items() if name != "extends"}
         merged = merge(without_tags(base), service._replace(value=own, tag=""), ("services", key))
-        return merged._replace(tag=service.tag)
+        return merged._replace(tag=service.tag, place=service.place)
 
     def _base(self, content: Node, extends: Node, chain: tuple[Link, ...]) -> Node:
         key, file = extends.get("service"), extends.child("file")

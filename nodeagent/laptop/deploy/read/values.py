@@ -12,6 +12,7 @@ from decimal import Decimal
 from fractions import Fraction
 
 from nodeagent.laptop.deploy.read.nodes import DECIMAL, RESET, Node
+from nodeagent.laptop.deploy.read.variables import DIRECTORY_VARIABLES
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "y", "on"), True),
@@ -161,6 +162,12 @@ def path(node: Node) -> Node:
     return node._replace(value=os.path.abspath(local_path(node)), written=written)
 
 
+def has_local_directory(node: Node) -> bool:
+    """Whether a text contains the value of $HOME or $PWD, because it refers to that variable."""
+    directories = filter(None, map(node.scope.variables.get, DIRECTORY_VARIABLES))
+    return node.scope.use.is_local(node.written) and any(each in node.text for each in directories)
+
+
 def local_path(node: Node) -> str:
     """Return the path that a text refers to, which is relative if the stack file's path is."""
     if node.text.startswith("~"):
@@ -183,7 +190,7 @@ def split_command(node: Node) -> Node:
         if rest[0] in ";&|<>":
             message = f"`{node.key}` ends at its first unquoted ; & | < or >, as in Compose"
             hint = "put that word in quotes; or, for a shell, write [sh, -c, 'COMMAND']"
-            return node.with_tree(words).with_warning(message, hint)
+            return node.with_tree(words).with_note(message, hint)
     raise FormError("a command whose quotes are closed", '[echo, "it\'s"]')
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -18,12 +19,14 @@ from nodeagent.machine import input_file
 from nodeagent.spec import document
 
 MAX_MISSING_VARIABLES = 20  # that are reported for one value
+DIRECTORY_VARIABLES = ("HOME", "PWD")  # their values are paths on this computer
 
 Reason = tuple[str, str]  # a message and its fix
 
 _NONE: Mapping[str, str] = MappingProxyType({})
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 _REFERENCE = re.compile(rf"\$(?:(?P<dollar>\$)|(?P<name>{_NAME})|\{{)")
+_USED_NAME = re.compile(rf"\$\$|\$\{{?({_NAME})")
 _BRACED = re.compile(rf"({_NAME})(?:(:?)([-?+])(.*))?", re.DOTALL)
 _PASSWORD_HASH = re.compile(r"\$(\d\w?|apr1|argon2\w*|pbkdf2[\w-]*|scrypt|g?y|[PHS])\$")
 _UNNAMED = "has a $ before a word that is not a defined variable"
@@ -47,10 +50,31 @@ _ESCAPE = re.compile(r'\\([abfnrtv"\\$]|0[0-9]{0,3})')
 class VariableError(ValueError):
     """A text cannot be expanded. `name` is the variable that is not set, if that is the reason."""
 
-    def __init__(self, message: str, name: str = "") -> None:
+    def __init__(self, message: str, name: str = "", hint: str = "") -> None:
         super().__init__(message)
         self.name = name
+        self.hint = hint
         self.is_braced = True  # otherwise the name may be a part of a password
+
+
+@dataclass
+class VariableUse:
+    """Which variables the files refer to."""
+
+    names: set[str] = field(default_factory=set)
+    #: The variables of env files that are derived from DIRECTORY_VARIABLES.
+    local_names: set[str] = field(default_factory=lambda: set(DIRECTORY_VARIABLES))
+
+    def add(self, text: str) -> None:
+        self.names |= _names_in(text)
+
+    def is_local(self, text: str) -> bool:
+        """Whether a text refers to $HOME or $PWD, directly or through another variable."""
+        return not self.local_names.isdisjoint(_names_in(text))
+
+
+def _names_in(text: str) -> set[str]:
+    return set(_USED_NAME.findall(text)) - {""}
 
 
 def expand(text: str, variables: Mapping[str, str], level: int = 0) -> str:
@@ -99,7 +123,7 @@ def expand_or_explain(
 def _explain(error: VariableError, text: str, env_file: Path) -> Reason:
     """Name the variable, unless it looks more like a part of a password or of its hash."""
     if not error.name:
-        return str(error), "write $$ for a $"
+        return str(error), error.hint or "write $$ for a $"
     is_word = re.search(rf"""(^|[\s=:/"'])\${error.name}\b""", text) is not None
     if error.is_braced or (is_word and error.name.isupper() and not _PASSWORD_HASH.search(text)):
         return str(error), f"write in {env_file}: {error.name}=VALUE"
@@ -117,7 +141,10 @@ def _closing_brace(text: str, start: int) -> int:
 
 def _value_of(reference: str, variables: Mapping[str, str], level: int) -> str:
     found = _BRACED.fullmatch(reference)
-    if found is None or level > MAX_LEVELS:
+    if level > MAX_LEVELS:
+        message = f"has more than {MAX_LEVELS} levels of variables inside variables"
+        raise VariableError(message, hint="set the inner value in a variable of its own")
+    if found is None:
         raise VariableError("`${` does not begin a variable such as ${NAME} or ${NAME:-default}")
     name, colon, operator, argument = found.groups()
     is_set = bool(variables.get(name)) if colon else name in variables
@@ -139,6 +166,7 @@ def read_env_file(
     outer: Mapping[str, str],
     problems: list[Problem],
     earlier: Mapping[str, str] = _NONE,
+    use: VariableUse | None = None,
 ) -> dict[str, str]:
     """Return a file's variables; raises SpecError if it cannot be read.
 
@@ -146,6 +174,7 @@ def read_env_file(
     """
     variables: dict[str, str] = {}
     known = {**earlier, **outer}
+    use = use or VariableUse()
     length = 0
     for line, found in _statements(read_text(path)):
         if found is None:
@@ -155,8 +184,13 @@ def read_env_file(
         if found["equals"]:
             value, reasons = _assigned_value(found, known)
             problems += [Problem(str(path), line, name, *reason) for reason in reasons]
+            expanded = found["double"] or found["bare"] or ""
+            use.add(expanded)
+            if use.is_local(expanded) and name not in outer:
+                use.local_names.add(name)
         elif name in known:
             value = known[name]
+            use.names.add(name)
         else:
             continue
         variables[name] = value
@@ -203,7 +237,8 @@ def _assigned_value(found: re.Match[str], known: Mapping[str, str]) -> tuple[str
         return expand(text, known), []
     except VariableError as error:
         message = str(error) if error.is_braced else _UNNAMED
-        return text, [(message, f"for a literal $, use single quotes: {found['name']}='…'")]
+        hint = error.hint or f"for a literal $, use single quotes: {found['name']}='…'"
+        return text, [(message, hint)]
 
 
 def _unescape(escape: re.Match[str]) -> str:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Collection
 
+from nodeagent.laptop.deploy.translate import health_checks, security
 from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
 from nodeagent.machine.model import JsonObject
 
@@ -24,20 +26,11 @@ _TEMPLATE_FIELDS = {  # swarmkit, template/context.go
     "Node": ("ID", "Hostname", "Platform"),
     "Task": ("ID", "Name", "Slot"),
 }
-_HEALTH_DURATIONS = {"interval": "Interval", "timeout": "Timeout"}
-_HEALTH_DURATIONS |= {"start_period": "StartPeriod", "start_interval": "StartInterval"}
-_MIN_HEALTH_DURATION_NS = 10**6
-_SECURITY_OPTIONS: dict[str, JsonObject] = {
-    "no-new-privileges": {"NoNewPrivileges": True},
-    "no-new-privileges=true": {"NoNewPrivileges": True},
-    "no-new-privileges=false": {},
-    "seccomp=unconfined": {"Seccomp": {"Mode": "unconfined"}},
-    "apparmor=unconfined": {"AppArmor": {"Mode": "disabled"}},
-    "apparmor=docker-default": {},
-}
 
 
-def container_spec(service: Entry) -> JsonObject:
+def container_spec(service: Entry, names: Collection[str]) -> JsonObject:
+    """`names` are those that the service has on its networks."""
+    hosts = [_host(each.value) for each in service["extra_hosts"]]
     added, dropped = _capabilities(service["cap_add"]), _capabilities(service["cap_drop"])
     return fields(
         Image=_image(service),
@@ -49,15 +42,15 @@ def container_spec(service: Entry) -> JsonObject:
         Dir=service["working_dir"].value,
         User=service["user"].value,
         Groups=service["group_add"].value,
-        Privileges=_privileges(service["security_opt"]),
+        Privileges=security.privileges(service),
         Init=service["init"].value,
         StopSignal=service["stop_signal"].value,
         StopGracePeriod=service["stop_grace_period"].nanoseconds(is_signed=True),
         TTY=service["tty"].value or None,
         OpenStdin=service["stdin_open"].value or None,
         ReadOnly=service["read_only"].value or None,
-        Healthcheck=_healthcheck(service["healthcheck"]),
-        Hosts=[_host(each.value) for each in service["extra_hosts"]],
+        Healthcheck=health_checks.healthcheck(service["healthcheck"]),
+        Hosts=[*hosts, *health_checks.own_hosts(service, names)],
         DNSConfig=_dns_config(service),
         Isolation=service["isolation"].choice(["default"]),
         Sysctls=service["sysctls"].value or None,
@@ -96,7 +89,8 @@ def _entrypoint(service: Entry) -> list[str] | None:
         return entrypoint
     if service["command"]:
         return [""]  # a Swarm treats an empty list as unset
-    service["entrypoint"].warn("an empty entrypoint has no effect without a command", "add command")
+    hint = "add command, with the image's own CMD"
+    service["entrypoint"].refuse("a Swarm cannot empty the entrypoint without a command", hint)
     return None
 
 
@@ -123,39 +117,6 @@ def _capabilities(listed: Entry) -> set[str]:
     return {"CAP_" + name.removeprefix("CAP_") for name in names}
 
 
-def _privileges(options: Entry) -> JsonObject:
-    privileges: JsonObject = {}
-    for each in options:
-        option = each.value if "=" in each.value else each.value.replace(":", "=", 1)
-        if option in _SECURITY_OPTIONS:
-            privileges |= _SECURITY_OPTIONS[option]
-        elif option == "label=disable":
-            privileges.setdefault("SELinuxContext", {})["Disable"] = True
-        elif found := re.fullmatch(r"label=(user|role|type|level):(.+)", option):
-            privileges.setdefault("SELinuxContext", {})[found[1].title()] = found[2]
-        else:
-            name = option.partition("=")[0]
-            each.warn(f"security_opt {name} has no effect: a Swarm cannot apply this value")
-    return privileges
-
-
-def _healthcheck(check: Entry) -> JsonObject | None:
-    if not check.is_set:
-        return None
-    if check["disable"]:
-        return {"Test": ["NONE"]}
-    test = check["test"].value
-    if test and test[0] not in ("CMD", "CMD-SHELL", "NONE"):
-        check["test"].warn("healthcheck.test has no effect", "begin it with CMD or CMD-SHELL")
-    spec = fields(Test=test, Retries=check["retries"].number(most=2**31 - 1) or None)
-    for key, name in _HEALTH_DURATIONS.items():
-        if duration := check[key].nanoseconds():
-            spec[name] = duration
-            if duration < _MIN_HEALTH_DURATION_NS:
-                check[key].refuse(f"{check[key].label} must be at least 1ms")
-    return spec
-
-
 def _host(entry: str) -> str:
     name, _, address = entry.partition("=")
     return f"{address} {name}"
@@ -168,7 +129,7 @@ def _dns_config(service: Entry) -> JsonObject | None:
             ipaddress.ip_address(server.value)
             servers.append(server.value)
         except ValueError:
-            server.warn("a server in dns has no effect, because it is not an IP address")
+            server.refuse("a server in dns must be an IP address", "write its address instead")
     search, options = service["dns_search"].value, service["dns_opt"].value
     return fields(Nameservers=servers, Search=search, Options=options) or None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import graphlib
 from collections.abc import Mapping
 from typing import cast, get_args
 
@@ -13,18 +14,15 @@ Dependencies = Mapping[str, Mapping[str, Condition]]  # by the keys of both serv
 
 
 def dependencies(services: Entry) -> Dependencies:
-    """Return what each service waits for.
-
-    Compose refuses a cycle and an undefined service. They get only a warning here, because
-    `docker stack deploy` accepts them.
-    """
+    """Return what each service waits for. As Compose does, refuse a cycle and a missing service."""
     edges = {each.key: _defined(each["depends_on"], services) for each in services}
-    reachable = {key: _reachable(key, edges) for key in edges}
-    for key, awaited in edges.items():
-        for other in [other for other in awaited if key in reachable[other]]:
-            message = f"depends_on {other} has no effect, because it is part of a cycle"
-            services[key]["depends_on"][other].warn(message, "remove one of the dependencies")
-            del awaited[other]
+    try:
+        graphlib.TopologicalSorter(edges).prepare()
+    except graphlib.CycleError as error:
+        cycle = error.args[1][::-1]  # each service waits for the next one
+        message = f"the services wait for each other: {' -> '.join(cycle)}"
+        hint = "remove one of these from depends_on or links"
+        services[cycle[0]]["depends_on"][cycle[1]].refuse(message, hint)
     return edges
 
 
@@ -43,19 +41,9 @@ def _defined(depends_on: Entry, services: Entry) -> dict[str, Condition]:
         elif entry["required"].value is False:
             continue
         elif is_inactive:
-            message = f"depends_on {entry.key} has no effect, because its profile is not selected"
-            entry.warn(message, "add --profile, or write `required: false`")
-        else:
-            message = f"depends_on {entry.key} has no effect, because there is no such service"
-            entry.warn(message, did_you_mean(entry.key, services.value))
+            message = f"it depends on {entry.key}, whose profile is not selected"
+            entry.refuse(message, "add --profile, or write `required: false` in depends_on")
+        elif not services[entry.key].is_reported:
+            hint = did_you_mean(entry.key, services.value) or "remove it from depends_on or links"
+            entry.refuse(f"it depends on {entry.key}, which is not a service of this stack", hint)
     return awaited
-
-
-def _reachable(start: str, edges: Dependencies) -> set[str]:
-    found: set[str] = set()
-    pending = [start]
-    while pending:
-        new = edges[pending.pop()].keys() - found
-        found |= new
-        pending += new
-    return found

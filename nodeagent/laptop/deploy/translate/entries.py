@@ -29,7 +29,6 @@ class Findings:
     problems: list[Problem] = field(default_factory=list)
     #: The problems that an override file can fix, each with the value that it has to replace.
     fixable: dict[Entry, Problem] = field(default_factory=dict)
-    warnings: list[Problem] = field(default_factory=list)
     ignored_keys: set[str] = field(default_factory=set)
     notes: list[str] = field(default_factory=list)
 
@@ -105,23 +104,18 @@ class Entry:
         if is_fixable:
             self.findings.fixable[self] = problem
 
-    def warn(self, message: str, hint: str = "") -> None:
-        self.findings.warnings.append(self._problem(message, hint))
-
     def _problem(self, message: str, hint: str) -> Problem:
         subject = f"{str(self.keys[0])[:-1]} {self.keys[1]}" if self.keys[1:] else ""
         return self.place.problem(subject, message, hint)
 
     # -- Values. Each method refuses what the Engine would refuse, and then returns None.
 
-    def choice(self, allowed: Collection[str], *, is_lenient: bool = False) -> str | None:
-        """`is_lenient` means that the Engine uses its default in place of an unknown value."""
+    def choice(self, allowed: Collection[str]) -> str | None:
         word = str(self.value or "").lower()
         if not word or word in allowed:
             return word or None
         hint = did_you_mean(word, allowed) or f"write one of {', '.join(allowed)}"
-        report = self.warn if is_lenient else self.refuse
-        report(f"{self.label} has an unknown value", hint)
+        self.refuse(f"{self.label} has an unknown value", hint)
         return None
 
     def number(self, least: int = 0, most: int = MAX_NUMBER) -> int | None:
@@ -157,14 +151,12 @@ class Entry:
         self.refuse(f"the {section[:-1]} {key} is not defined", hint)
         return None
 
-    def check_dns_name(self, name: str) -> None:
-        """Check the full name of a service or a network."""
-        if len(name) > MAX_NAME_LENGTH:
-            message = f"{name} has more than {MAX_NAME_LENGTH} characters"
-            self.refuse(message, "shorten its name, or use --name")
-        elif not _DNS_NAME.fullmatch(name):
-            hint = "use letters, digits, - and _, and begin and end with a letter or a digit"
-            self.refuse(f"a Swarm does not accept the name {name}", hint)
+
+def dns_name_fault(name: str) -> str:
+    """Return why a Swarm would refuse the full name of a service or a network, or else ""."""
+    if len(name) > MAX_NAME_LENGTH:
+        return f"{name} has more than {MAX_NAME_LENGTH} characters"
+    return "" if _DNS_NAME.fullmatch(name) else f"a Swarm does not accept the name {name}"
 
 
 def fields(**values: Any) -> JsonObject:

@@ -1,46 +1,43 @@
-"""Writes the override file of `deploy --print-fixes`, for the problems that need a decision."""
+"""Writes the override file of `deploy --print-fixes`.
+
+It never removes isolation, or anything that a service needs. It lists such problems instead.
+"""
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import re
 import shlex
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Problem
 from nodeagent.laptop.deploy.read.project import Project
-from nodeagent.laptop.deploy.translate import local_paths, networks
+from nodeagent.laptop.deploy.translate import local_directories, local_paths, networks, ports
 from nodeagent.laptop.deploy.translate.entries import Entry, fields
-from nodeagent.laptop.deploy.translate.local_paths import Kind, LocalPath
+from nodeagent.laptop.deploy.translate.local_directories import LocalDirectory
+from nodeagent.laptop.deploy.translate.local_paths import Kind
 from nodeagent.laptop.deploy.translate.stack import examine
 
 FILE_NAME = "swarm.yaml"  # only a suggestion
 WIDTH = 80
 _CLUSTER = "{cluster directory}"  # is replaced in the finished text
-MAX_FILES = 10  # of a read-only directory whose files become configs
-_MAX_LISTED = 1000  # entries of a directory that are examined
-_DATABASE_FILE = re.compile(
-    r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|appendonly\.aof|.*\.(rdb|sqlite3?|db)"
-)
 _PLAIN_KEY = re.compile(r"(?!(y|n|yes|no|on|off|true|false|null)$)[a-z][a-z0-9_.-]*")
 
-LocalMounts = Sequence[tuple[Entry, LocalPath]]  # of all services
 Tree = dict[str, Any]  # keys of the file; a leaf is a list of lines, with the key's own line
 
 
 def override_file(project: Project, directory: str = "CLUSTER") -> str:
     """Return the file for a cluster directory. Of the project, it has only paths and ports."""
     _, findings = examine(project)
-    every = list(_local_mounts(Entry(project, findings, (), project.model)))
+    found = local_directories.find(Entry(project, findings, (), project.model))
+    directories = {mount: directory for directory in found for mount in directory.mounts}
     tree: Tree = {}
     for entry, problem in findings.fixable.items():
-        _add_fix(tree, entry, problem, every)
+        _add_fix(tree, entry, problem, directories)
     paths = " ".join(shlex.quote(str(path)) for path in project.paths)
     lines = [
         *_comment(
@@ -53,135 +50,137 @@ def override_file(project: Project, directory: str = "CLUSTER") -> str:
     fixed = set(findings.fixable.values())
     remaining = [each for each in findings.problems if each not in fixed]
     if remaining:
-        lines += ["", "# An override file cannot fix these problems:"]
+        lines += ["", "# This file cannot fix these problems, which are for you to decide:"]
     for problem in remaining:
         lines += _comment(f"- {problem}", indent="  ")
     text = "\n".join(lines) + "\n"
     return text.replace(_CLUSTER, one_line(shlex.quote(directory)))
 
 
-def _add_fix(tree: Tree, entry: Entry, problem: Problem, every: LocalMounts) -> None:
+def _add_fix(
+    tree: Tree, entry: Entry, problem: Problem, directories: Mapping[Entry, LocalDirectory]
+) -> None:
     keys = [key for key in entry.keys if isinstance(key, str)]
-    parent = tree
-    for key in keys[:-1]:
-        parent = parent.setdefault(key, {})
+    if keys[0] == "networks" and keys[2:] in ([], ["name"]):
+        name = networks.valid_name(entry.root["networks"][keys[1]])
+        lines = [*_comment(f"Renamed: {problem.message}."), f"name: {_yaml(name)}"]
+        _branch(tree, keys[:2])["name"] = lines
+        return
+    parent = _branch(tree, keys[:-1])
     if keys[2:] == ["ports"]:
-        parent["ports"] = parent.get("ports") or list(
-            _ports(entry.root["services"][keys[1]]["ports"])
-        )
+        if "ports" not in parent:
+            parent["ports"] = list(_ports(entry.root["services"][keys[1]]["ports"]))
     elif keys[2:] == ["volumes"]:
-        local = local_paths.local_path(entry)
-        lines, volume = _replace_mount(entry, local, every)
-        parent.setdefault("volumes", ["volumes:"]).extend(f"  {line}" for line in lines)
-        if volume and volume not in entry.root["volumes"]:
-            definition = [*_comment(f"For {local.portable}"), f"{_key(volume)}: {{}}"]
-            tree.setdefault("volumes", {})[volume] = definition
+        directory = directories.get(entry)
+        items = _replace_directory(entry, directory) if directory else _replace_file(entry)
+        parent.setdefault("volumes", ["volumes:"]).extend(f"  {line}" for line in items)
+        if directory and directory.replacement == "volume":
+            _define_volume(tree, entry.root, directory)
     else:
         comment = _comment(f"Removed: {problem.message}.")
         parent[keys[-1]] = [*comment, f"{_key(keys[-1])}: !reset null"]
 
 
+def _branch(tree: Tree, keys: Iterable[str]) -> Tree:
+    for key in keys:
+        tree = tree.setdefault(key, {})
+    return tree
+
+
 # -- Ports
 
 
-def _ports(ports: Entry) -> Iterator[str]:
+def _ports(listed: Entry) -> Iterator[str]:
     """Yield the whole list, because an override file cannot remove one item."""
-    for port in filter(networks.is_bound, ports):
-        yield from _comment(
-            f"{port['host_ip'].value}:{networks.short_port(port)} is removed, because a Swarm "
-            "would publish it on all addresses. Other services still reach the port. To reach it "
-            "from your computer:"
-        )
-        service = f"{port.project.name}_{port.keys[1]}"
-        local = f" --local {port['published'].value}" * bool(port["published"])
-        yield one_line(f"#   nodeagent tunnel {_CLUSTER} {service} {port['target'].value}{local}")
-    kept = [port for port in ports if not networks.is_bound(port)]
+    kept = []
+    for port in listed:
+        if ports.is_bound(port) and port in port.findings.fixable:
+            yield from _explain_removal(port)
+        else:
+            kept.append(port)
     if not kept:
         yield "ports: !reset []"
         return
     yield "# This list replaces the service's ports, so edit them here from now on."
     yield "ports: !override"
     for port in kept:
-        is_short = port["mode"].value in (None, "ingress") and not port["name"]
-        keys = ("name", "target", "published", "protocol", "mode")
-        long = fields(**{key: port[key].value for key in keys})
-        yield f"  - {_yaml(networks.short_port(port) if is_short else long)}"
+        yield from (f"  {line}" for line in _kept_port(port))
+
+
+def _explain_removal(port: Entry) -> Iterator[str]:
+    key, target = port.keys[1], port["target"].value
+    yield from _comment(
+        f"{port['host_ip'].value}:{ports.short_port(port)} is removed, because a Swarm would "
+        f"publish it on all addresses. Services on its networks still reach {key}:{target}, but "
+        "programs on the node do not. To reach it from your computer:"
+    )
+    local = f" --local {port['published'].value}" * bool(port["published"])
+    yield one_line(f"#   nodeagent tunnel {_CLUSTER} {port.project.name}_{key} {target}{local}")
+
+
+def _kept_port(port: Entry) -> Iterator[str]:
+    keys = ("name", "target", "published", "protocol", "mode")
+    long = fields(**{key: port[key].value for key in keys})
+    if ports.is_bound(port):  # it stays refused, and must not become public
+        long["host_ip"] = port["host_ip"].value
+    elif port in port.findings.fixable:
+        long["mode"] = "host"
+        yield from _comment(
+            "In host mode, the mail server sees its clients' addresses. The port is open only on "
+            "the node that runs the service, so point your DNS records at that node."
+        )
+    is_short = long.get("mode") in (None, "ingress") and not long.keys() & {"name", "host_ip"}
+    yield f"- {_yaml(ports.short_port(port) if is_short else long)}"
 
 
 # -- Mounts. An item replaces the service's mount that has the same target.
 
 
-def _replace_mount(mount: Entry, local: LocalPath, every: LocalMounts) -> tuple[list[str], str]:
-    """Return the items of `volumes`, and the key of the volume that they need, if any."""
-    target = mount["target"].value
-    if local.kind is not Kind.DIRECTORY:
-        text = f"{local.portable} is now read-only, so that it is deployed as a config."
-        text += " The service cannot change it."
-        if local.kind is Kind.MISSING_FILE:
-            text += " The file does not exist yet: create it before you deploy."
-        return [*_comment(text), _item("bind", local.portable, target, is_read_only=True)], ""
-    found = _files_in(local.path)
-    is_written = any(_overlap(local.path, it.path) for other, it in every if not other["read_only"])
-    if not is_written and found and _can_be_configs(local.path, found):
-        return list(_directory_as_configs(local, target, found)), ""
-
-    lines = _comment(f"The volume {local.key} replaces {local.portable}, and starts empty.")
-    if inner := sorted({it.portable for _, it in every if local.path in it.path.parents}):
-        lines += _comment(f"It does not contain what is mounted separately: {', '.join(inner)}.")
-    has_files = found != []
-    is_read_only = bool(mount["read_only"])
-    has_writer = any(it.path == local.path and not other["read_only"] for other, it in every)
-    if has_files and not (is_read_only and has_writer):  # the writer's comment explains it
-        lines += _how_to_copy(mount, local, found)
-        if is_read_only:
-            lines += _comment("The mount is no longer read-only, so that you can copy the files.")
-            is_read_only = False
-    return [*lines, _item("volume", local.key, target, is_read_only=is_read_only)], local.key
+def _replace_file(mount: Entry) -> list[str]:
+    local = local_paths.local_path(mount)
+    text = f"{local.portable} is now read-only, so that it is deployed as a config."
+    text += " The service cannot change it."
+    if local.kind is Kind.MISSING_FILE:
+        text += " The file does not exist yet: create it before you deploy."
+    item = _item("bind", local.portable, mount["target"].value, is_read_only=True)
+    return [*_comment(text), item]
 
 
-def _files_in(directory: Path) -> list[Path] | None:
-    """Return the first files below a directory, relative to it; None if it cannot be read."""
-    errors: list[OSError] = []
-    found = []
-    for parent, _, names in itertools.islice(
-        os.walk(directory, onerror=errors.append), _MAX_LISTED
-    ):
-        found += [Path(parent, name).relative_to(directory) for name in names[:_MAX_LISTED]]
-    if any(isinstance(error, PermissionError) for error in errors):
-        return None
-    return sorted(path for path in found if path.name not in (".gitkeep", ".keep", ".gitignore"))
+def _replace_directory(mount: Entry, directory: LocalDirectory) -> list[str]:
+    local, target = directory.local, mount["target"].value
+    if directory.replacement == "configs":
+        return list(_directory_as_configs(mount, directory))
+    lines = _comment(
+        f"The volume {local.key} replaces {local.portable}, and starts empty. If the data is on a "
+        "node, write its full path there instead."
+    )
+    if directory.files != [] and not mount["read_only"]:
+        lines += _how_to_copy(mount, directory)
+    return [*lines, _item("volume", local.key, target, is_read_only=bool(mount["read_only"]))]
 
 
-def _can_be_configs(directory: Path, found: Sequence[Path]) -> bool:
-    if len(found) > MAX_FILES or not all(str(path).isprintable() for path in found):
-        return False
-    return all(local_paths.kind_of(directory / path, "") is Kind.SMALL_FILE for path in found)
+def _define_volume(tree: Tree, root: Entry, directory: LocalDirectory) -> None:
+    local = directory.local
+    if local.key not in root["volumes"]:
+        definition = [*_comment(f"For {local.portable}"), f"{_key(local.key)}: {{}}"]
+        _branch(tree, ["volumes"])[local.key] = definition
 
 
-def _directory_as_configs(local: LocalPath, target: str, found: Sequence[Path]) -> Iterator[str]:
+def _directory_as_configs(mount: Entry, directory: LocalDirectory) -> Iterator[str]:
+    source, target = directory.local.portable, mount["target"].value
     yield from _comment(
-        f"{local.portable} becomes an empty directory with a config for each of its files. "
+        f"{source} becomes a read-only directory with a config for each of its files. "
         "If you add a file, add it here too."
     )
-    yield f"- {_yaml({'type': 'tmpfs', 'target': target})}"
-    for path in found:
-        inner = os.path.join(target, path)
-        yield _item("bind", f"{local.portable}/{path}", inner, is_read_only=True)
+    yield f"- {_yaml({'type': 'tmpfs', 'target': target, 'read_only': True})}"
+    for path in directory.files or ():
+        yield _item("bind", f"{source}/{path}", os.path.join(target, path), is_read_only=True)
 
 
-def _local_mounts(root: Entry) -> Iterator[tuple[Entry, LocalPath]]:
-    for service in root["services"]:
-        for mount in filter(local_paths.is_local, service["volumes"]):
-            yield mount, local_paths.local_path(mount)
-
-
-def _overlap(first: Path, second: Path) -> bool:
-    return first.is_relative_to(second) or second.is_relative_to(first)
-
-
-def _how_to_copy(mount: Entry, local: LocalPath, found: Sequence[Path] | None) -> list[str]:
+def _how_to_copy(mount: Entry, directory: LocalDirectory) -> list[str]:
+    local = directory.local
     lines = _comment(f"The files in {local.portable} are NOT copied.")
-    if found is None or any(_DATABASE_FILE.fullmatch(path.name) for path in found):
+    if directory.has_database:
         return lines + _comment(
             "They seem to include a database, whose files must not be copied while it runs. "
             "Dump it, deploy, and load the dump with `nodeagent exec`: see "

@@ -16,7 +16,6 @@ from nodeagent.spec.value_types import did_you_mean
 class Outcome(enum.Enum):
     TRANSLATED = "translated"
     IGNORED = "ignored"  # it cannot matter
-    WARNING = "warning"  # it would be refused, but `docker stack deploy` accepts it
     REFUSED = "refused"
 
 
@@ -28,6 +27,8 @@ class Rule:
     text: str = ""  # how it is translated, or why it is not
     fix: str = ""
     default: object = None  # a value that asks for what a Swarm does anyway
+    #: `--print-fixes` may remove the key: it isolates nothing, and a service works without it.
+    is_optional: bool = False
 
 
 def _translated(text: str = "") -> Rule:
@@ -38,12 +39,12 @@ def _ignored(reason: str) -> Rule:
     return Rule(Outcome.IGNORED, reason)
 
 
-def _warning(reason: str, fix: str = "", default: object = None) -> Rule:
-    return Rule(Outcome.WARNING, reason, fix, default)
-
-
 def _refused(reason: str, fix: str = "remove it", default: object = None) -> Rule:
     return Rule(Outcome.REFUSED, reason, fix, default)
+
+
+def _optional(reason: str, fix: str = "remove it") -> Rule:
+    return Rule(Outcome.REFUSED, reason, fix, is_optional=True)
 
 
 def _each(keys: str, rule: Rule | None = None) -> dict[str, Rule]:
@@ -56,8 +57,9 @@ _NO_GPUS = _refused(
 )
 _NO_MODELS = _refused("a Swarm has no model runner", "run the model as a service")
 _NO_NAMESPACE = "a task cannot share or choose this namespace"
+_OUTSIDE = "if the service needs it, run that service with Compose on a node; otherwise remove it"
 _NO_ADDRESS = "a Swarm chooses the addresses of its tasks"
-_USE_NAME = "reach the service by its name"
+_NO_DEVICES = _refused("a Swarm cannot give devices to a task", _OUTSIDE)
 _UPDATE = _each("parallelism delay failure_action monitor max_failure_ratio order")
 _FILE_REFERENCE = _each("source target uid gid mode")
 _FILE = {
@@ -67,8 +69,8 @@ _FILE = {
 
 _SERVICE = {
     **_each("cap_add cap_drop command configs deploy dns dns_opt dns_search env_file extends"),
-    **_each("extra_hosts group_add healthcheck hostname image init label_file labels logging"),
-    **_each("networks oom_score_adj ports profiles read_only secrets stdin_open"),
+    **_each("extra_hosts group_add hostname image init label_file labels logging"),
+    **_each("networks ports profiles read_only secrets stdin_open"),
     **_each("stop_grace_period stop_signal sysctls tty ulimits user volumes working_dir"),
     "container_name": _translated("as an alias on the service's networks"),
     "cpus": _translated("as `deploy.resources.limits.cpus`"),
@@ -77,6 +79,10 @@ _SERVICE = {
     "environment": _translated(
         "Swarm fills in templates such as `{{.Node.Hostname}}`; other text in `{{ }}` is kept"
     ),
+    "external_links": _translated("an alias is refused; the container needs a shared network"),
+    "healthcheck": _translated("see [health checks](#health-checks)"),
+    "ipc": _translated("only `private` and `shareable`; a task cannot share this namespace"),
+    "oom_score_adj": _translated("it needs Docker 27"),
     "isolation": _translated("only `default`, because the nodes run Linux"),
     "links": _translated("as aliases of the linked service, and as `depends_on`"),
     "mem_limit": _translated("as `deploy.resources.limits.memory`"),
@@ -84,9 +90,11 @@ _SERVICE = {
         "as `deploy.resources.reservations.memory`, so a node must have that much unreserved"
     ),
     "network_mode": _translated(
-        "`host` is the node's network, where `ports` are not needed; `bridge` is the stack's "
-        "default network; any other mode gets a warning"
+        "`host` is the node's network, where `ports` are not needed; `bridge` is the node's "
+        "default bridge, outside the stack's networks; `none`, `service:` and `container:` are "
+        "refused"
     ),
+    "platform": _translated("`linux/amd64` and `linux/arm64`, as a placement constraint"),
     "pids_limit": _translated("as `deploy.resources.limits.pids`"),
     "pull_policy": _translated(
         "`missing`, `if_not_present` and `never` keep the running digest while the tag is the "
@@ -95,44 +103,49 @@ _SERVICE = {
     "restart": _translated("as `deploy.restart_policy`, unless that is set"),
     "scale": _translated("as `deploy.replicas`"),
     "security_opt": _translated(
-        "`no-new-privileges`, `label`, `seccomp=unconfined` and `apparmor=unconfined`; any other "
-        "option gets a warning"
+        "`no-new-privileges`, `label`, `seccomp` and `apparmor=unconfined`; an AppArmor profile "
+        "and any other option are refused. All but `label` need Docker 25"
     ),
     "shm_size": _translated("as a tmpfs at `/dev/shm`"),
-    "tmpfs": _translated("with `size`, `mode`, `ro` and `exec`; `uid` and `gid` get a warning"),
-    "volumes_from": _translated(
-        "the named volumes and the nodes' paths that the other service lists, but not the "
-        "volumes that only its image declares"
-    ),
+    "tmpfs": _translated("with `size`, `mode`, `ro` and `exec`; `uid` and `gid` are refused"),
     "attach": _ignored("it only selects the logs that Compose prints"),
     "build": _ignored("the nodes pull `image`, which the service must have"),
     "develop": _ignored("only `docker compose watch` uses it"),
     "expose": _ignored("services on one network reach all of each other's ports"),
-    "platform": _ignored("each node pulls the image for its own architecture"),
     "pull_refresh_after": _ignored("tags are resolved only when you deploy"),
-    "cgroup_parent": _warning("a Swarm chooses the cgroups of its tasks"),
-    "cgroupns_mode": _warning(_NO_NAMESPACE, default="private"),  # only Docker's client has it
-    "devices": _warning("a Swarm cannot give devices to a task"),
-    "domainname": _warning("a task has only a host name", "write the full name in hostname"),
-    "external_links": _warning("a Swarm has no links", "attach both to one external network"),
-    "ipc": _warning(_NO_NAMESPACE, default="private"),
-    "mac_address": _warning(_NO_ADDRESS),
-    "pid": _warning(_NO_NAMESPACE),
-    "privileged": _warning("a Swarm has no privileged tasks", "list what it needs in cap_add"),
-    "userns_mode": _warning(_NO_NAMESPACE),
-    "annotations": _refused("a Swarm cannot pass annotations to the runtime", "use labels"),
-    "blkio_config": _refused("a Swarm cannot limit the use of disks"),
-    "cgroup": _refused(_NO_NAMESPACE, default="private"),
+    "annotations": _optional("a Swarm cannot pass annotations to the runtime", "use labels"),
+    "blkio_config": _optional("a Swarm cannot limit the use of disks"),
+    **_each("cgroup cgroupns_mode", _refused(_NO_NAMESPACE, _OUTSIDE, default="private")),
+    "cgroup_parent": _refused(
+        "a Swarm chooses the cgroups of its tasks", "remove it, and set limits in deploy.resources"
+    ),
     **_each(
         "cpu_count cpu_percent cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpu_shares cpuset",
-        _refused("a Swarm can only limit or reserve a number of CPUs", "use cpus"),
+        _optional("a Swarm can only limit or reserve a number of CPUs", "use cpus"),
     ),
-    "credential_spec": _refused("it is for Windows, and the nodes run Linux"),
-    "device_cgroup_rules": _refused("a Swarm cannot give devices to a task"),
+    "credential_spec": _optional("it is for Windows, and the nodes run Linux"),
+    **_each("devices device_cgroup_rules", _NO_DEVICES),
+    "domainname": _refused(
+        "a task has only a host name", "remove it, and write the full name in hostname"
+    ),
     "gpus": _NO_GPUS,
+    "mac_address": _refused(_NO_ADDRESS, _OUTSIDE),
     **_each(
         "mem_swappiness memswap_limit oom_kill_disable",
-        _refused("a Swarm can only limit or reserve memory", "remove it, and keep mem_limit"),
+        _optional("a Swarm can only limit or reserve memory", "remove it, and keep mem_limit"),
+    ),
+    "pid": _refused(_NO_NAMESPACE, _OUTSIDE),
+    "privileged": _refused(
+        "a Swarm has no privileged tasks",
+        "remove it, and list what the service needs in cap_add; if it needs devices, run it with "
+        "Compose on a node",
+    ),
+    "userns_mode": _refused(
+        _NO_NAMESPACE, "remove it; it matters only if the nodes' Engines have userns-remap"
+    ),
+    "volumes_from": _refused(
+        "a task cannot take over a container's volumes, which include those of its image",
+        "remove it, and mount the same named volumes in both services",
     ),
     "models": _NO_MODELS,
     **_each(
@@ -141,7 +154,7 @@ _SERVICE = {
     ),
     "provider": _refused("a Swarm runs only containers", "write an image instead"),
     "runtime": _refused("tasks use their node's default runtime", default="runc"),
-    "storage_opt": _refused("a Swarm cannot pass options to the storage driver"),
+    "storage_opt": _optional("a Swarm cannot pass options to the storage driver"),
     "use_api_socket": _refused(
         "a Swarm cannot pass on your Docker login", "mount /var/run/docker.sock instead"
     ),
@@ -162,7 +175,7 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "services.*.depends_on.*": {
         "condition": _translated("`service_completed_successfully` makes the other service a job"),
         "required": _translated(),
-        "restart": _ignored("a service is restarted only if its own definition changes"),
+        "restart": _ignored("a Swarm replaces tasks at any time, so a client has to reconnect"),
     },
     "services.*.deploy": {
         **_each("mode replicas endpoint_mode labels placement resources restart_policy"),
@@ -191,13 +204,17 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "services.*.logging": _each("driver options"),
     "services.*.networks.*": {
         **_each("aliases driver_opts"),
-        **_each("ipv4_address ipv6_address", _warning(_NO_ADDRESS, _USE_NAME)),
+        **_each(
+            "ipv4_address ipv6_address",
+            _refused(_NO_ADDRESS, "remove it, and let other services use this service's name"),
+        ),
         **_each("link_local_ips mac_address", _refused(_NO_ADDRESS)),
-        "interface_name": _refused("a Swarm names the interfaces of its tasks"),
+        "interface_name": _optional("a Swarm names the interfaces of its tasks"),
         **_each("priority gw_priority", _ignored("an overlay network is never the default route")),
     },
     "services.*.ports.*": {
-        **_each("target published protocol mode name"),
+        **_each("target protocol mode name"),
+        "published": _translated("see [ports](#ports)"),
         "host_ip": _translated(
             "only `0.0.0.0` and `::`; any other address is refused, because a Swarm publishes a "
             "port on all addresses"
@@ -215,19 +232,21 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     },
     "services.*.volumes.*.bind": {
         "propagation": _translated(),
-        "recursive": _translated("`enabled` and `disabled`; the others get a warning"),
+        "recursive": _translated("`enabled` and `disabled`; the others are refused"),
         "create_host_path": _translated("with `false`, a path that no node has is refused"),
         "selinux": _ignored("the nodes' Engines do not use SELinux labels by default"),
     },
     "services.*.volumes.*.tmpfs": _each("size mode"),
     "services.*.volumes.*.volume": _each("nocopy subpath labels"),
     "networks.*": {
-        **_each("name external driver_opts ipam internal attachable labels"),
+        **_each("name external ipam attachable labels"),
+        "internal": _translated("a service that has only internal networks cannot publish ports"),
+        "driver_opts": _translated("a bridge's options are refused, unless they are the defaults"),
         "driver": _translated(
             "`bridge` becomes `overlay`; `host`, `none`, `macvlan` and `ipvlan` are refused"
         ),
         "enable_ipv4": _refused("overlay networks always have IPv4", default=True),
-        "enable_ipv6": _refused("a Swarm gives its tasks only IPv4 addresses"),
+        "enable_ipv6": _optional("a Swarm gives its tasks only IPv4 addresses"),
     },
     "networks.*.external": _each("name"),
     "networks.*.ipam": _each("driver config options"),
@@ -242,14 +261,6 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "secrets.*": {**_FILE, **_each("driver driver_opts"), "content": _translated()},
     "secrets.*.external": _each("name"),
 }
-
-#: Docker's client accepts any key in these mappings, so an unknown key there gets only a warning.
-_OPEN_MAPPINGS = (
-    *("services.*.configs.*", "services.*.secrets.*", "services.*.volumes.*.bind"),
-    *("services.*.volumes.*.tmpfs", "services.*.volumes.*.volume"),
-)
-#: Without these keys, a service would not run or would keep its data elsewhere.
-_ESSENTIAL = ("provider", "volume_driver")
 
 
 def check_keys(entry: Entry, pattern: str = "") -> None:
@@ -281,9 +292,7 @@ def _report(entry: Entry, rule: Rule) -> None:
     if rule.outcome is Outcome.REFUSED:
         is_in_list = any(isinstance(key, int) for key in entry.keys)  # `!reset` cannot reach it
         message = f"{entry.label} cannot be deployed: {rule.text}"
-        entry.refuse(message, rule.fix, is_fixable=not is_in_list and entry.key not in _ESSENTIAL)
-    elif rule.outcome is Outcome.WARNING:
-        entry.warn(f"{entry.label} has no effect: {rule.text}", rule.fix)
+        entry.refuse(message, rule.fix, is_fixable=rule.is_optional and not is_in_list)
     elif entry.is_written and entry.key != "version":
         is_nested = len(entry.keys) > 3
         entry.findings.ignored_keys.add(f"{entry.keys[2]}.{entry.key}" if is_nested else entry.key)
@@ -295,5 +304,6 @@ def _report_unknown(entry: Entry, pattern: str) -> None:
         hint = "it is a key of a service: check its indentation"
     elif entry.key in KEYS["services.*.deploy"] and pattern == "services.*":
         hint = "write it under deploy"
-    report = entry.warn if pattern in _OPEN_MAPPINGS else entry.refuse
-    report(f"{entry.label} is not a known key", hint or "remove it, or begin its name with x-")
+    entry.refuse(
+        f"{entry.label} is not a known key", hint or "remove it, or begin its name with x-"
+    )

@@ -13,7 +13,6 @@ import stat
 from pathlib import Path
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.read.project import Project
 from nodeagent.laptop.deploy.specs import FileKind, FileSpec
 from nodeagent.laptop.deploy.translate import files
 from nodeagent.laptop.deploy.translate.entries import Entry
@@ -35,6 +34,7 @@ class Kind(enum.Enum):
     DIRECTORY = enum.auto()  # or missing, in which case Compose would create a directory
     SMALL_FILE = enum.auto()
     MISSING_FILE = enum.auto()
+    MISSING = enum.auto()  # its name could be that of a file or of a directory
     OTHER = enum.auto()  # empty, too large, or a socket, for instance
 
 
@@ -63,7 +63,7 @@ def is_local(mount: Entry) -> bool:
 
 def local_path(mount: Entry) -> LocalPath:
     path = Path(os.path.normpath(mount["source"].value or "."))
-    return LocalPath(path, _portable(mount.project, path), kind_of(path, mount["target"].value))
+    return LocalPath(path, _portable(mount, path), kind_of(path, mount["target"].value))
 
 
 def kind_of(path: Path, target: str) -> Kind:
@@ -72,21 +72,30 @@ def kind_of(path: Path, target: str) -> Kind:
     except ValueError:  # it has a null byte
         return Kind.OTHER
     except OSError:
-        # A directory may have a dot in its name too, but then its target rarely has one.
-        names = (path.name, os.path.basename(target))
-        is_file = all(map(_FILE_NAME.fullmatch, names)) and any(map(_FILE_SUFFIX.fullmatch, names))
-        return Kind.MISSING_FILE if is_file else Kind.DIRECTORY
+        return _kind_by_name(path.name, os.path.basename(target))
     if stat.S_ISDIR(status.st_mode):
         return Kind.DIRECTORY
     is_small = stat.S_ISREG(status.st_mode) and 0 < status.st_size <= MAX_FILE_BYTES
     return Kind.SMALL_FILE if is_small else Kind.OTHER
 
 
+def _kind_by_name(source: str, target: str) -> Kind:
+    """Judge a missing path. A directory may have a dot in its name too, as example.com has."""
+    has_known_suffix = [_FILE_SUFFIX.fullmatch(name) is not None for name in (source, target)]
+    if any(has_known_suffix) and _FILE_NAME.fullmatch(source) and _FILE_NAME.fullmatch(target):
+        return Kind.MISSING_FILE
+    if _FILE_NAME.fullmatch(target.lstrip(".")) or has_known_suffix[0]:
+        return Kind.MISSING
+    return Kind.DIRECTORY
+
+
 def as_file(mount: Entry) -> tuple[FileSpec, JsonObject] | None:
     """Return the config or secret that replaces a mount, and the service's reference to it."""
     local = local_path(mount)
+    if local.kind is Kind.DIRECTORY:
+        return None  # local_directories.py refuses it
     if local.kind is not Kind.SMALL_FILE or not mount["read_only"]:
-        _refuse(mount, local)
+        _refuse_file(mount, local)
         return None
     try:
         content, mode = local.path.read_bytes(), local.path.stat().st_mode
@@ -106,41 +115,56 @@ def as_file(mount: Entry) -> tuple[FileSpec, JsonObject] | None:
     )
 
 
-def _portable(project: Project, path: Path) -> str:
-    relative = os.path.relpath(path, project.paths[0].absolute().parent)
+def _portable(mount: Entry, path: Path) -> str:
+    relative = os.path.relpath(path, mount.project.paths[0].absolute().parent)
     if relative.split("/")[0] != "..":
         return f"./{relative}".removesuffix("/.")
-    for (service, target), written in project.local_mounts.items():
-        mounts = project.model["services"].get(service, {}).get("volumes", ())
-        sources = [Path(each.get("source", "")) for each in mounts if each.get("target") == target]
-        if path in sources and (found := _HOME.match(written)):
-            below = written[found.end() :].removeprefix("}")
-            if "$" not in below and below[:1] in ("", "/"):
-                return "~" + os.path.normpath(below or "/").rstrip("/")
+    written = _written(mount)
+    if found := _HOME.match(written):
+        below = written[found.end() :].removeprefix("}")
+        if "$" not in below and below[:1] in ("", "/"):
+            return "~" + os.path.normpath(below or "/").rstrip("/")
     return relative
 
 
-def _refuse(mount: Entry, local: LocalPath) -> None:
+def _written(mount: Entry) -> str:
+    return mount.project.local_mounts[str(mount.keys[1]), mount["target"].value]
+
+
+def is_from_home(mount: Entry) -> bool:
+    """Whether a path may be meant for the nodes, where `docker stack deploy` expanded it before."""
+    written = _written(mount)
+    return _HOME.match(written) is not None or (written[0] == "/" and not _is_in_project(mount))
+
+
+def _is_in_project(mount: Entry) -> bool:
+    return Path(mount["source"].value).is_relative_to(mount.project.paths[0].absolute().parent)
+
+
+def refuse(mount: Entry, local: LocalPath, hint: str, *, is_fixable: bool = False) -> None:
+    """Refuse a mount. `hint` applies if the path is really meant to be on this computer."""
     message = f"{local.portable} is a path on this computer, which the nodes do not have"
-    is_data = DATA_FILE.fullmatch(local.path.name) and not mount["read_only"]
-    if local.kind is Kind.DIRECTORY:
-        hint = (
-            f"copy its files into the image; or, for data, write `- {local.key}:"
-            f"{mount['target'].value}` here, and `volumes: {{{local.key}: {{}}}}` at the top level"
-        )
-        mount.refuse(message, hint, is_fixable=True)
-    elif is_data:
+    if local.kind in (Kind.MISSING_FILE, Kind.MISSING):
+        message = f"{local.portable} does not exist on this computer"
+    hint += "; or, for a path on the nodes, write it in full, beginning with /"
+    mount.refuse(message, hint, is_fixable=is_fixable)
+
+
+def _refuse_file(mount: Entry, local: LocalPath) -> None:
+    is_fixable = False
+    if DATA_FILE.fullmatch(local.path.name) and not mount["read_only"]:
         hint = "a volume cannot be one file: keep the file in a directory, and mount a volume there"
-        mount.refuse(message, hint)
     elif local.kind is Kind.OTHER:
         hint = (
             "only a file that is not empty and is smaller than 500 KiB can become a config: "
             "copy it into the image, or mount a volume at its directory"
         )
-        mount.refuse(message, hint)
     elif local.kind is Kind.SMALL_FILE:
         hint = "mount it read-only, with `:ro`, and it is deployed as a config"
-        mount.refuse(message, hint, is_fixable=True)
-    else:
+        is_fixable = True
+    elif local.kind is Kind.MISSING_FILE:
         hint = "create the file and mount it read-only, with `:ro`; it is then deployed as a config"
-        mount.refuse(f"{local.portable} does not exist", hint, is_fixable=not mount["read_only"])
+        is_fixable = not mount["read_only"] and not is_from_home(mount)
+    else:
+        hint = "create it, so that it is clear whether it is a file or a directory"
+    refuse(mount, local, hint, is_fixable=is_fixable)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from operator import itemgetter
 
 from nodeagent.laptop.deploy.specs import FileSpec
@@ -14,8 +14,13 @@ from nodeagent.machine.model import JsonObject
 
 SHARED_MEMORY = "/dev/shm"
 _PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
+_RECURSIVE_MODES = ("enabled", "disabled", "writable", "readonly")
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]+", re.ASCII)  # moby, daemon/names/names.go
-_TMPFS_DEFAULTS = ("", "rw", "noexec", "nosuid", "nodev", "defaults", "relatime")
+#: Options that a tmpfs has anyway, or that only save the writing of access times.
+_TMPFS_DEFAULTS = (
+    *("", "rw", "noexec", "nosuid", "nodev", "defaults", "async", "uid=0", "gid=0"),
+    *("private", "rprivate", "relatime", "noatime", "nodiratime"),
+)
 
 
 def file_system(service: Entry) -> tuple[JsonObject, list[FileSpec]]:
@@ -35,11 +40,13 @@ def file_system(service: Entry) -> tuple[JsonObject, list[FileSpec]]:
             local_files.append(file)
             references[file.kind].append((mount, reference))
 
+    mounts += _tmpfs_mounts(service)
     _check_targets((entry, spec["Target"]) for entry, spec in mounts)
     specs = {spec["Target"]: spec for _, spec in mounts}
-    for spec in (*_tmpfs_mounts(service), *_inherited_mounts(service)):
-        if spec["Target"] not in map(posixpath.normpath, specs):
-            specs[spec["Target"]] = spec
+    if size := service["shm_size"].number():
+        options = {"SizeBytes": size, "Mode": 0o1777}
+        shared = {"Type": "tmpfs", "Target": SHARED_MEMORY, "TmpfsOptions": options}
+        specs.setdefault(SHARED_MEMORY, shared)  # as in Compose, a mount there takes precedence
     result = fields(Mounts=list(specs.values()))
     for kind, pairs in references.items():
         _check_targets((entry, spec["File"]["Name"]) for entry, spec in pairs)
@@ -90,6 +97,8 @@ def _mount(mount: Entry) -> JsonObject:
 def _volume_fields(mount: Entry) -> JsonObject:
     own = mount["volume"]
     if not mount["source"]:
+        if own["subpath"]:
+            own["subpath"].refuse("an anonymous volume cannot have a subpath", "remove subpath")
         options = fields(NoCopy=own["nocopy"].value or None, Labels=own["labels"].value or None)
         return fields(VolumeOptions=options or None)
     volume = mount.resource("volumes", mount["source"].value)
@@ -100,6 +109,10 @@ def _volume_fields(mount: Entry) -> JsonObject:
     if is_local and not _VOLUME_NAME.fullmatch(name) and "{{" not in name:
         hint = "use two or more letters, digits, -, _ or ., and begin with a letter or a digit"
         volume.refuse(f"the Engine does not accept the name {name}", hint)
+    if option := mount.project.local_devices.get(volume.key):
+        message = f"driver_opts.{option} has a path on this computer, which the nodes do not have"
+        hint = "write a path on the nodes in full, such as /srv/data; or remove driver_opts"
+        volume["driver_opts"][option].refuse(message, hint)
     if subpath and posixpath.normpath(subpath).split("/")[0] in ("", ".."):
         own["subpath"].refuse("subpath must be a relative path inside the volume")
     options = fields(NoCopy=own["nocopy"].value or None, Subpath=subpath)
@@ -114,8 +127,9 @@ def _bind_fields(mount: Entry) -> JsonObject:
     source, recursive = mount["source"], mount["bind"]["recursive"]
     if not (source.value or "").startswith("/") and not source.is_reported:
         mount.refuse("the source of a bind mount must be an absolute path on the nodes")
-    if recursive.value in ("writable", "readonly"):
-        recursive.warn(f"`recursive: {recursive.value}` has no effect: a Swarm cannot apply it")
+    if recursive.choice(_RECURSIVE_MODES) in ("writable", "readonly"):
+        hint = "remove it, and give each file system below the path a mount of its own"
+        recursive.refuse(f"a Swarm cannot apply `recursive: {recursive.value}`", hint)
     options = fields(
         Propagation=mount["bind"]["propagation"].choice(_PROPAGATIONS),
         NonRecursive=recursive.value == "disabled" or None,
@@ -123,20 +137,17 @@ def _bind_fields(mount: Entry) -> JsonObject:
     return fields(BindOptions=options or None)
 
 
-def _tmpfs_mounts(service: Entry) -> Iterator[JsonObject]:
-    """Yield the mounts for `tmpfs` and `shm_size`.
-
-    As with Compose, they are noexec, nosuid and nodev (moby, daemon/oci_linux.go).
-    """
+def _tmpfs_mounts(service: Entry) -> Iterable[tuple[Entry, JsonObject]]:
+    """As with Compose, they are noexec, nosuid and nodev (moby, daemon/oci_linux.go)."""
+    mounts = {}
     for entry in service["tmpfs"]:
         target, _, options = entry.value.partition(":")
         if target.startswith("/"):
-            yield _tmpfs_mount(entry, posixpath.normpath(target), options.split(","))
+            target = posixpath.normpath(target)
+            mounts[target] = entry, _tmpfs_mount(entry, target, options.split(","))
         else:
-            entry.warn("a tmpfs has no effect, because its path is not absolute")
-    if size := service["shm_size"].number():
-        shared = {"SizeBytes": size, "Mode": 0o1777}
-        yield {"Type": "tmpfs", "Target": SHARED_MEMORY, "TmpfsOptions": shared}
+            entry.refuse("the path of a tmpfs must be absolute", "begin it with /")
+    return mounts.values()
 
 
 def _tmpfs_mount(entry: Entry, target: str, written_options: list[str]) -> JsonObject:
@@ -150,23 +161,13 @@ def _tmpfs_mount(entry: Entry, target: str, written_options: list[str]) -> JsonO
             options["Options"] = [["exec"]]
         elif option not in (*_TMPFS_DEFAULTS, "ro"):
             name = option.partition("=")[0]
-            hint = "root owns it: write mode=1777" if name in ("uid", "gid") else ""
-            entry.warn(f"the option {name} of tmpfs {target} has no effect in a Swarm", hint)
+            hint = "remove it"
+            if name in ("uid", "gid"):
+                hint = (
+                    "root owns a tmpfs: remove it, and write mode=1777 so that any user can write"
+                )
+            elif name == "size":
+                hint = "write a size such as size=64m"
+            entry.refuse(f"a Swarm cannot apply the option {name} of tmpfs {target}", hint)
     is_read_only = "ro" in written_options or None
     return fields(Type="tmpfs", Target=target, ReadOnly=is_read_only, TmpfsOptions=options or None)
-
-
-def _inherited_mounts(service: Entry) -> Iterator[JsonObject]:
-    """Yield the mounts for `volumes_from`."""
-    for entry in service["volumes_from"]:
-        key, _, access = entry.value.partition(":")
-        other = service.root["services"][key]
-        mounts = [each for each in other["volumes"] if each["type"].value != "tmpfs"]
-        is_shareable = all(each["source"] and not local_paths.is_local(each) for each in mounts)
-        if not mounts or not is_shareable or other["volumes_from"]:
-            message = "volumes_from can share only the named volumes that another service lists"
-            entry.refuse(message, "list the same named volumes in both services")
-            continue
-        for mount in mounts:
-            if mount["target"]:
-                yield _mount(mount) | fields(ReadOnly=access == "ro" or None)

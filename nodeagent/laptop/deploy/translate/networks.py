@@ -1,46 +1,68 @@
-"""Translates a stack's networks, and each service's attachments and published ports."""
+"""Translates a stack's networks, and each service's attachments."""
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping, Sequence
 
 from nodeagent.laptop.deploy.specs import NetworkSpec
-from nodeagent.laptop.deploy.translate.entries import Entry, fields
+from nodeagent.laptop.deploy.translate.entries import MAX_NAME_LENGTH, Entry, dns_name_fault, fields
 from nodeagent.machine.model import JsonObject
 
-MAX_PORT = 65535
 ENGINE_NETWORKS = ("host", "bridge", "none", "default")  # they have no aliases
 _LOCAL_DRIVERS = ("host", "none", "null", "macvlan", "ipvlan")
 _BRIDGE_OPTIONS = "com.docker.network.bridge."
+_BRIDGE_MODES = ("bridge", "default")
+#: The values of a bridge's options that ask for what an overlay network does anyway.
+_BRIDGE_DEFAULTS = {
+    **dict.fromkeys(("enable_icc", "enable_ip_masquerade"), ("true", "1")),
+    **dict.fromkeys(("default_bridge", "inhibit_ipv4"), ("false", "0")),
+    **dict.fromkeys(("gateway_mode_ipv4", "gateway_mode_ipv6"), ("nat",)),
+    "host_binding_ipv4": ("0.0.0.0",),
+}
+_BRIDGE_FIXES = {
+    "enable_icc": "remove it, and give each service a network of its own",
+    "enable_ip_masquerade": "remove it; to cut the network off, write `internal: true`",
+    "host_binding_ipv4": "remove it, and remove the ports that must not be public",
+    "name": "remove it; firewall rules for that interface will not apply to the stack",
+}
 
-#: By published port and protocol: the service, and its spec of the port.
-TakenPorts = dict[tuple[int, str], tuple[str, JsonObject]]
-
-# -- Networks
+#: By a service and one of its networks: the names that the links of other services give it.
+LinkAliases = Mapping[tuple[str, str], Sequence[str]]
 
 
-def attachments(service: Entry) -> list[JsonObject]:
-    """Return the `Networks` of a service's tasks."""
-    mode = service["network_mode"]
-    if _is_on_host(service):
+def attachments(service: Entry, links: LinkAliases) -> list[JsonObject]:
+    """Return the `Networks` of a service's tasks. Without any, they are on the default bridge."""
+    _check_mode(service)
+    _check_links(service)
+    if is_on_host(service):
         return [{"Target": "host"}]
-    if mode and service["networks"]:
-        mode.warn("network_mode has no effect beside networks", "remove one of them")
-    elif mode and mode.value not in ("bridge", "default"):
-        message = "network_mode has no effect: the service is on the stack's default network"
-        mode.warn(message, "a task cannot share another container's network, or have none")
     specs = []
     for key, network in _networks_of(service).items():
         own = service["networks"][key]
         aliases = [each.value for each in own["aliases"]]
         if network.scoped_name not in ENGINE_NETWORKS:
             aliases.append(service.key)
-            aliases += [name for name in _other_names(service, key) if name not in aliases]
+            aliases += [name for name in _other_names(service, key, links) if name not in aliases]
         options = own["driver_opts"].value or None
         specs.append(fields(Target=network.scoped_name, Aliases=aliases, DriverOpts=options))
     return sorted(specs, key=lambda spec: spec["Target"])
+
+
+def names_in(attached: Iterable[JsonObject]) -> set[str]:
+    return {alias for network in attached for alias in network.get("Aliases", ())}
+
+
+def link_aliases(services: Entry) -> LinkAliases:
+    aliases: dict[tuple[str, str], list[str]] = {}
+    for service in services:
+        for link in service["links"]:
+            target, _, alias = link.value.partition(":")
+            for network in _network_keys(service):
+                aliases.setdefault((target, network), []).append(alias)
+    return aliases
 
 
 def network_specs(services: Iterable[Entry]) -> list[NetworkSpec]:
@@ -55,12 +77,51 @@ def network_specs(services: Iterable[Entry]) -> list[NetworkSpec]:
     return [specs[name] for name in sorted(specs)]
 
 
-def _is_on_host(service: Entry) -> bool:
-    return service["network_mode"].value == "host" and not service["networks"]
+def is_on_host(service: Entry) -> bool:
+    return bool(service["network_mode"].value == "host")
+
+
+def is_cut_off(service: Entry) -> bool:
+    """Whether all networks of a service are internal, so that it has no connection outside."""
+    defined, keys = service.root["networks"], _network_keys(service)
+    return bool(keys) and all(defined[key]["internal"] for key in keys)
+
+
+def _check_mode(service: Entry) -> None:
+    mode = service["network_mode"]
+    if not mode:
+        return
+    if service["networks"]:
+        mode.refuse("network_mode cannot be combined with networks", "remove one of them")
+    elif mode.value == "none":
+        key = f"{service.key}-only"
+        hint = (
+            f"to keep it cut off, replace network_mode with `networks: [{key}]`, and write "
+            f"`networks: {{{key}: {{internal: true}}}}` at the top level"
+        )
+        mode.refuse("a Swarm cannot run a task without a network", hint)
+    elif mode.value.startswith(("service:", "container:")):
+        message = "a task cannot share another container's network, so its traffic would bypass it"
+        hint = "run both programs in one container, or run both services with Compose on a node"
+        mode.refuse(message, hint)
+    elif mode.value not in ("host", *_BRIDGE_MODES):
+        hint = "list the network in networks instead, and define it with `external: true`"
+        mode.refuse("network_mode must be host or bridge", hint)
+
+
+def _check_links(service: Entry) -> None:
+    if service["links"] and service["network_mode"].value in _BRIDGE_MODES:
+        hint = "remove network_mode from both services, so that they share the stack's network"
+        service["links"].refuse("a Swarm has no links on the default bridge", hint)
+    for link in service["external_links"]:
+        name, _, alias = link.value.partition(":")
+        if alias not in ("", name) or service["network_mode"]:
+            hint = "remove it, attach both to one external network, and use the container's name"
+            link.refuse("a Swarm cannot link to a container outside the stack", hint)
 
 
 def _network_keys(service: Entry) -> list[str]:
-    return [] if _is_on_host(service) else list(service["networks"].value or ["default"])
+    return list(service["networks"].value or ([] if service["network_mode"] else ["default"]))
 
 
 def _networks_of(service: Entry) -> dict[str, Entry]:
@@ -73,14 +134,9 @@ def _networks_of(service: Entry) -> dict[str, Entry]:
     return networks
 
 
-def _other_names(service: Entry, network: str) -> list[str]:
+def _other_names(service: Entry, network: str, links: LinkAliases) -> list[str]:
     """Return a service's `container_name`, and the aliases in the links to it on a network."""
-    names = [service["container_name"].value]
-    for other in service.root["services"]:
-        for link in other["links"]:
-            target, _, alias = link.value.partition(":")
-            if target == service.key and network in _network_keys(other):
-                names.append(alias)
+    names = [service["container_name"].value, *links.get((service.key, network), ())]
     full_name = f"{service.project.name}_{service.key}"
     return [name for name in dict.fromkeys(names) if name and name != full_name]
 
@@ -88,7 +144,10 @@ def _other_names(service: Entry, network: str) -> list[str]:
 def _network_spec(network: Entry) -> JsonObject:
     name, driver = network.scoped_name, network["driver"].value or "overlay"
     options = network["driver_opts"].value or {}
-    network.check_dns_name(name)
+    if fault := dns_name_fault(name):
+        at_fault = network["name"] if network["name"] else network
+        at_fault.refuse(fault, f"write `name: {valid_name(network)}` in it", is_fixable=True)
+    _check_bridge_options(network["driver_opts"])
     if name in (*ENGINE_NETWORKS, "ingress"):
         network["name"].refuse(f"{name} is a network of the Engine", "add `external: true`")
     if driver in _LOCAL_DRIVERS:
@@ -97,8 +156,6 @@ def _network_spec(network: Entry) -> JsonObject:
     if driver == "bridge":
         driver = "overlay"
         network.findings.notes.append(f"The bridge network {network.key} becomes an overlay.")
-        for option in [key for key in options if key.startswith(_BRIDGE_OPTIONS)]:
-            network["driver_opts"][option].warn(f"{option} has no effect on an overlay network")
         options = {key: options[key] for key in options if not key.startswith(_BRIDGE_OPTIONS)}
     return fields(
         Name=name,
@@ -109,6 +166,24 @@ def _network_spec(network: Entry) -> JsonObject:
         Attachable=network["attachable"].value or None,
         IPAM=_ipam(network["ipam"]),
     )
+
+
+def valid_name(network: Entry) -> str:
+    """Return a name that a Swarm accepts. Its digest keeps `a.b` apart from `a-b`."""
+    name = network.scoped_name
+    digest = hashlib.sha256(name.encode(errors="replace")).hexdigest()[:6]
+    stem = re.sub(r"[^A-Za-z0-9_]+", "-", name)[: MAX_NAME_LENGTH - len(digest) - 1]
+    return f"{stem}-{digest}".lstrip("-_")
+
+
+def _check_bridge_options(options: Entry) -> None:
+    """An overlay network would accept them, and ignore them."""
+    for option in options:
+        name = option.key.removeprefix(_BRIDGE_OPTIONS)
+        is_for_bridge = name != option.key or name.startswith("com.docker.network.host_ipv")
+        if is_for_bridge and str(option.value).lower() not in _BRIDGE_DEFAULTS.get(name, ()):
+            message = f"an overlay network cannot apply {option.key}"
+            option.refuse(message, _BRIDGE_FIXES.get(name, "remove it"))
 
 
 def _ipam(ipam: Entry) -> JsonObject | None:
@@ -128,84 +203,3 @@ def _address_pool(pool: Entry) -> JsonObject:
     except ValueError:
         pool.refuse("ipam.config has an invalid address", "write a subnet such as 10.5.0.0/24")
     return fields(Subnet=subnet, IPRange=ip_range, Gateway=gateway)
-
-
-# -- Ports
-
-
-def endpoint_spec(service: Entry, taken: TakenPorts) -> JsonObject:
-    """Return a service's `EndpointSpec`, and add its published ports to `taken`."""
-    mode = service["deploy"]["endpoint_mode"].choice(("vip", "dnsrr"))
-    if _is_on_host(service) and service["ports"]:
-        note = f"Service {service.key} is on its node's network, so its ports are not published."
-        service.findings.notes.append(note)
-    specs: list[JsonObject] = []
-    for port in () if _is_on_host(service) else service["ports"]:
-        if is_bound(port):
-            _refuse_address(port)
-            continue
-        for spec in _port_specs(port):
-            if mode == "dnsrr" and spec["PublishMode"] == "ingress":
-                message = "a service with `endpoint_mode: dnsrr` cannot publish an ingress port"
-                port.refuse(message, "give the port `mode: host`, or remove endpoint_mode")
-            if "PublishedPort" not in spec or _take(port, spec, taken):
-                specs.append(spec)
-    specs.sort(
-        key=lambda spec: (spec.get("PublishedPort", 0), spec["TargetPort"], spec["Protocol"])
-    )
-    return fields(Mode=mode, Ports=specs)
-
-
-def is_bound(port: Entry) -> bool:
-    """Whether a port is published on only one address."""
-    return port["host_ip"].value not in (None, "", "0.0.0.0", "::")
-
-
-def short_port(port: Entry) -> str:
-    """Return a port in the short syntax, without its address."""
-    numbers = ":".join(str(port[key].value) for key in ("published", "target") if port[key])
-    return f"{numbers}/{port['protocol'].value or 'tcp'}".removesuffix("/tcp")
-
-
-def _refuse_address(port: Entry) -> None:
-    address, service = port["host_ip"].value, port.keys[1]
-    message = f"a Swarm cannot bind a port to {address}, and would publish it to everyone"
-    public = f'write `- "{short_port(port)}"`'
-    if port["mode"].value == "host":
-        public = "remove host_ip"
-    hint = (
-        f"remove the port: other services reach {service} without it, and you do with "
-        f"nodeagent tunnel; or, to publish it, {public}"
-    )
-    port.refuse(message, hint, is_fixable=True)
-
-
-def _port_specs(port: Entry) -> Iterator[JsonObject]:
-    """Yield a spec for each published port of a range."""
-    found = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", str(port["published"].value or 0))
-    first, last = (int(found[1]), int(found[2] or found[1])) if found else (1, 0)
-    if not first <= last <= MAX_PORT:
-        port.refuse(f"a published port must be a number up to {MAX_PORT}, or a range of them")
-        return
-    spec = fields(
-        Name=port["name"].value,
-        Protocol=port["protocol"].choice(("tcp", "udp", "sctp"), is_lenient=True) or "tcp",
-        TargetPort=port["target"].number(most=MAX_PORT) or 0,
-        PublishMode=port["mode"].choice(("ingress", "host"), is_lenient=True) or "ingress",
-    )
-    for number in range(first, last + 1):
-        yield spec | fields(PublishedPort=number or None)
-
-
-def _take(port: Entry, spec: JsonObject, taken: TakenPorts) -> bool:
-    """Claim a published port. Several services may have it only if all use `mode: host`."""
-    key, service = (spec["PublishedPort"], spec["Protocol"]), str(port.keys[1])
-    other, others_spec = taken.get(key, ("", {}))
-    taken[key] = (service, spec)
-    if (other, others_spec) == (service, spec):  # listed for IPv4 and for IPv6
-        return False
-    are_on_host = spec["PublishMode"] == others_spec.get("PublishMode") == "host"
-    if other and (other == service or not are_on_host):
-        message = f"port {key[0]}/{key[1]} is already published by service {other}"
-        port.refuse(message, "publish another port")
-    return True

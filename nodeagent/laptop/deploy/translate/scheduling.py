@@ -9,10 +9,14 @@ from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
 from nodeagent.machine.model import JsonObject
 
 JOB_ATTEMPTS = 3  # restarts of an awaited service with `on-failure`, so that the wait ends
+MAX_REPLICAS = 10_000  # the managers keep every task in memory, even if no node can run it
 MODES = ("replicated", "global", "replicated-job", "global-job")
 #: Compose also accepts the values of `restart` as a condition.
 _CONDITIONS = {"any": "any", "on-failure": "on-failure", "none": "none"}
 _CONDITIONS |= {"always": "any", "unless-stopped": "any", "no": "none"}
+#: The values of `platform`, each with the architecture that such a node reports (`uname -m`).
+_ARCHITECTURES = dict.fromkeys(("amd64", "x86_64", "x86-64", "amd64/v1"), "x86_64")
+_ARCHITECTURES |= dict.fromkeys(("arm64", "aarch64", "arm64/v8"), "aarch64")
 # swarmkit, manager/controlapi/service.go and manager/constraint/constraint.go
 MIN_MEMORY_BYTES = 4 << 20
 MIN_NANO_CPUS = 10**6
@@ -25,6 +29,11 @@ def is_job(service: Entry) -> bool:
     return service["deploy"]["mode"].choice(MODES) in ("replicated-job", "global-job")
 
 
+def has_several_tasks(service: Entry) -> bool:
+    replicas = service["deploy"]["replicas"].value or service["scale"].value or 1
+    return int(replicas) > 1 or str(service["deploy"]["mode"].value).lower() == "global"
+
+
 def mode(service: Entry, *, is_implied_job: bool) -> JsonObject:
     name = service["deploy"]["mode"].choice(MODES) or "replicated"
     replicas = _either(service["deploy"]["replicas"], service["scale"])
@@ -34,7 +43,7 @@ def mode(service: Entry, *, is_implied_job: bool) -> JsonObject:
             message = f"{replicas.label} cannot be combined with `mode: {name}`"
             replicas.refuse(message, "remove one of them")
         return {"GlobalJob" if runs_once else "Global": {}}
-    count = replicas.number() if replicas.is_set else 1
+    count = replicas.number(most=MAX_REPLICAS) if replicas.is_set else 1
     if runs_once:
         return {"ReplicatedJob": {"MaxConcurrent": count, "TotalCompletions": count}}
     return {"Replicated": {"Replicas": count}}
@@ -96,17 +105,33 @@ def resources(service: Entry) -> JsonObject:
     )
 
 
-def placement(entry: Entry) -> JsonObject:
+def placement(service: Entry) -> JsonObject:
+    entry = service["deploy"]["placement"]
     for constraint in entry["constraints"]:
         if not _CONSTRAINT.fullmatch(constraint.value):
             hint = "write KEY == VALUE or KEY != VALUE, such as node.role == worker"
             constraint.refuse("a Swarm does not accept this constraint", hint)
     spreads = [each["spread"].value or "" for each in entry["preferences"]]
     return fields(
-        Constraints=list(entry["constraints"].value or ()),
+        Constraints=[
+            *(entry["constraints"].value or ()),
+            *_platform_constraints(service["platform"]),
+        ],
         Preferences=[{"Spread": {"SpreadDescriptor": spread}} for spread in spreads],
         MaxReplicas=entry["max_replicas_per_node"].number() or None,
     )
+
+
+def _platform_constraints(platform: Entry) -> list[str]:
+    """A node always pulls an image for its own architecture, so the platform selects the nodes."""
+    if not platform or platform.value == "linux":
+        return []
+    architecture = _ARCHITECTURES.get(platform.value.lower().removeprefix("linux/"))
+    if architecture is None:
+        message = "platform must be linux/amd64 or linux/arm64: a node runs only its own platform"
+        platform.refuse(message, "remove it, and use an image for the nodes' platform")
+        return []
+    return [f"node.platform.arch == {architecture}"]
 
 
 def _either(entry: Entry, synonym: Entry) -> Entry:
@@ -124,7 +149,7 @@ def _restart(restart: Entry) -> JsonObject | None:
     if found := re.fullmatch(r"on-failure(?::([0-9]{1,9}))?", restart.value):
         return fields(Condition="on-failure", MaxAttempts=int(found[1] or 0) or None)
     hint = 'write "no", always, unless-stopped or on-failure'
-    restart.warn("restart has no effect, because its value is unknown", hint)
+    restart.refuse("restart has an unknown value", hint)
     return None
 
 

@@ -11,16 +11,24 @@ from collections.abc import Iterable, Sequence
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.deploy.read.project import Project
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, FileSpec, ServiceSpec, StackSpecs
-from nodeagent.laptop.deploy.translate import files, networks, scheduling
+from nodeagent.laptop.deploy.translate import (
+    files,
+    local_directories,
+    networks,
+    ports,
+    scheduling,
+    security,
+)
 from nodeagent.laptop.deploy.translate.container import container_spec
 from nodeagent.laptop.deploy.translate.dependencies import awaited_to_complete, dependencies
-from nodeagent.laptop.deploy.translate.entries import Entry, Findings, fields
+from nodeagent.laptop.deploy.translate.entries import Entry, Findings, dns_name_fault, fields
 from nodeagent.laptop.deploy.translate.keys import check_keys
 from nodeagent.laptop.deploy.translate.mounts import file_system, required_paths
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.volumes.mounts import SharedStorage
 
 _KEEPING_POLICIES = ("missing", "if_not_present", "never")
+_OTHER_POLICIES = ("always", "build", "refresh", "daily", "weekly")
 
 
 def translate(project: Project) -> StackSpecs:
@@ -39,9 +47,11 @@ def translate(project: Project) -> StackSpecs:
 
 def examine(project: Project) -> tuple[StackSpecs, Findings]:
     """Return the specs, which are incomplete if there are problems, and the findings."""
-    findings = Findings(problems=list(project.problems), warnings=list(project.warnings))
+    findings = Findings(problems=list(project.problems), notes=list(project.notes))
     root = Entry(project, findings, (), project.model)
     check_keys(root)
+    _check_not_empty(root)
+    local_directories.refuse_all(root)
     services, local_files = _services(root["services"])
     network_specs = networks.network_specs(root["services"])
     file_specs = [*_declared_files(root, services), *local_files]
@@ -53,12 +63,6 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
         external_volumes=[each.scoped_name for each in root["volumes"] if each["external"]],
         inactive_services=[f"{project.name}_{key}" for key in project.inactive_services],
         notes=_notes(findings),
-        warnings=_in_order(findings.warnings),
-        former_volumes={
-            f"{project.name}_{each.path.removeprefix('volumes.')}": each
-            for each in project.warnings
-            if each.path.startswith("volumes.")
-        },
     )
     if findings.problems:
         # Only the cluster knows whether an external volume or a bind mount is local.
@@ -67,36 +71,61 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
     return specs, findings
 
 
+def _check_not_empty(root: Entry) -> None:
+    """A stack without services is never meant: with `--prune`, it would remove all of them."""
+    if root["services"] or root.project.problems:
+        return
+    if root.project.inactive_services:
+        message = "every service has a profile, and none of them is selected"
+        root["services"].refuse(message, "add --profile NAME")
+    else:
+        hint = "check the file; to remove a stack, use nodeagent undeploy"
+        root["services"].refuse("has no services", hint)
+
+
 def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
     """Return the services, and the files that replace their bind mounts."""
     stack = entries.project.name
     edges = dependencies(entries)
     awaited = awaited_to_complete(edges)
-    taken_ports: networks.TakenPorts = {}
+    links = networks.link_aliases(entries)
+    published = ports.PublishedPorts(entries)
     services = []
     local_files: dict[str, FileSpec] = {}
     for entry in entries:
         is_implied_job = entry.key in awaited and not scheduling.is_job(entry)
         mounts, own_files = file_system(entry)
         local_files |= {file.name: file for file in own_files}
-        spec = _service_spec(entry, container_spec(entry) | mounts, is_implied_job=is_implied_job)
-        spec["EndpointSpec"] = networks.endpoint_spec(entry, taken_ports)
+        attached = networks.attachments(entry, links)
+        container = container_spec(entry, networks.names_in(attached)) | mounts
+        spec = _service_spec(entry, container, attached, is_implied_job=is_implied_job)
+        spec["EndpointSpec"] = published.endpoint_spec(entry)
         service = ServiceSpec(
             key=entry.key,
             place=entry.place,
             spec=spec,
             depends_on={f"{stack}_{key}": how for key, how in edges[entry.key].items()},
             is_implied_job=is_implied_job,
-            keeps_digest=entry["pull_policy"].value in _KEEPING_POLICIES,
+            keeps_digest=_keeps_digest(entry["pull_policy"]),
             required_paths=required_paths(entry),
         )
         services.append(service)
     return services, list(local_files.values())
 
 
-def _service_spec(service: Entry, container: JsonObject, *, is_implied_job: bool) -> JsonObject:
+def _keeps_digest(policy: Entry) -> bool:
+    if str(policy.value).startswith("every_"):
+        return False
+    return policy.choice((*_KEEPING_POLICIES, *_OTHER_POLICIES)) in _KEEPING_POLICIES
+
+
+def _service_spec(
+    service: Entry, container: JsonObject, attached: list[JsonObject], *, is_implied_job: bool
+) -> JsonObject:
     name, deploy = f"{service.project.name}_{service.key}", service["deploy"]
-    service.check_dns_name(name)
+    if fault := dns_name_fault(name):
+        service.refuse(fault, "give the service a short name of letters, digits, - and _")
+    security.check_ipc(service)
     if scheduling.is_job(service) and deploy["update_config"].is_set:
         message = "a job cannot have an update_config"
         deploy["update_config"].refuse(message, "remove it", is_fixable=True)
@@ -110,8 +139,8 @@ def _service_spec(service: Entry, container: JsonObject, *, is_implied_job: bool
             ContainerSpec=container,
             Resources=scheduling.resources(service),
             RestartPolicy=scheduling.restart_policy(service, is_implied_job=is_implied_job),
-            Placement=scheduling.placement(deploy["placement"]),
-            Networks=networks.attachments(service),
+            Placement=scheduling.placement(service),
+            Networks=attached,
             LogDriver=log_driver if logging.is_set else None,
         ),
     )

@@ -109,22 +109,32 @@ def test_a_wrong_value_is_left_out_and_has_a_problem(keys, message):
 @pytest.mark.parametrize(
     "keys",
     [
-        "build: {args: [A=$UNSET]}",
-        "build: [a]",
         "depends_on: db",
         "restart: ${UNSET}",
+        "container_name: ${UNSET}",
         "shm_size: large",
         "extra_hosts: [name]",
         "devices: ['a:b:c:d']",
         "env_file: [{path: /dev/null, requird: false}]",
         "env_file: [{path: /dev/null, format: json}]",
-        "command: build && serve",
+        "ports: ['1-65535:1-65535']",
     ],
 )
-def test_what_the_last_release_deployed_gets_only_a_warning(keys):
+def test_a_wrong_value_that_can_matter_is_a_problem(keys):
+    assert [(each.line, each.path) for each in read(web(keys)).problems] == [(4, "service web")]
+
+
+@pytest.mark.parametrize("keys", ["build: {args: [A=$UNSET]}", "build: [a]", "expose: [$UNSET]"])
+def test_a_wrong_value_that_cannot_matter_is_not_reported(keys):
     project = read(web(keys))
-    assert not project.problems
-    assert [(each.line, each.path) for each in project.warnings] == [(4, "service web")]
+    assert (project.problems, project.notes) == ([], [])
+
+
+def test_a_command_ends_where_it_does_in_compose_and_gets_a_note():
+    project = read(web("command: build && serve"))
+    assert project.model["services"]["web"]["command"] == ["build"]
+    [note] = project.notes
+    assert note.startswith("1.yml:4: service web: `command` ends at")
 
 
 def test_no_value_at_any_key_causes_a_traceback():
@@ -178,6 +188,7 @@ services:
         ("web", "ports", 0, "target"): ("2.yml", 4),
         ("web", "ports", 2, "published"): ("1.yml", 11),
         ("db", "image"): ("part.yml", 4),
+        ("web",): ("1.yml", 5),  # where it is defined, and not in its base or in the override
     }
     places = {keys: project.place("services", *keys) for keys in expected}
     assert {keys: (place.file, place.line) for keys, place in places.items()} == expected
@@ -234,13 +245,10 @@ def test_a_later_file_can_take_a_secret_from_elsewhere(later, expected):
 
 
 @pytest.mark.parametrize(("key", "value"), [("name", "shared"), ("external", "true")])
-def test_a_volume_that_the_last_release_named_otherwise_gets_a_warning(key, value):
+def test_a_later_file_keeps_a_volumes_name_unless_it_resets_it(key, value):
     first = f"volumes: {{data: {{{key}: {value}}}}}"
-    [warning] = read(first, "volumes: {data: }").warnings
-    assert f"`{key}: !reset`" in warning.hint
-    assert not read(first, first).warnings
-    project = read(first, f"volumes:\n  data:\n    {key}: !reset\n")
-    assert (project.model["volumes"], project.warnings) == ({"data": {}}, [])
+    assert key in read(first, "volumes: {data: }").model["volumes"]["data"]
+    assert read(first, f"volumes:\n  data:\n    {key}: !reset\n").model["volumes"] == {"data": {}}
 
 
 def test_an_inactive_service_causes_no_problems():
@@ -269,6 +277,40 @@ def test_no_part_of_a_password_is_printed(text, env_file, fix):
     [problem] = lines(read(text, files={".env": env_file}).problems)
     assert fix in problem
     assert not any(part in problem.lower() for part in ("abc", "def.", "ghi", "apr1"))
+
+
+@pytest.mark.parametrize(
+    ("text", "is_used"),
+    [
+        (web("user: ${TAG:-a}"), True),
+        (web("environment: [TAG]"), True),
+        (web("env_file: other.env"), True),
+        ("secrets: {a: {environment: TAG}}", True),
+        (web("env_file: .env"), False),  # the container gets the file's value
+        (web("user: $$TAG"), False),
+    ],
+)
+def test_a_used_variable_that_the_shell_overrides_is_named_without_its_values(text, is_used):
+    files = {".env": "TAG=edited\nSAME=1\nB=$SAME", "other.env": "A=$TAG"}
+    notes = read(text, files=files, environment={"TAG": "exported", "SAME": "1"}).notes
+    expected = (
+        "The variable TAG comes from your shell, which overrides its value in .env. "
+        "To use the file's value, run `unset TAG`."
+    )
+    assert notes == [expected] * is_used
+
+
+def test_variables_that_are_nested_too_deeply_get_that_cause():
+    [problem] = read(web("user: " + "${A:-" * 52 + "a" + "}" * 52)).problems
+    assert problem.message == "has more than 50 levels of variables inside variables"
+    assert "$$" not in problem.hint
+
+
+def test_a_path_is_local_if_its_variable_is_derived_from_a_local_directory():
+    mounts = "volumes: ['$DATA/a:/1', '${UNSET:-$HOME/b}:/2', '$FULL:/3', '${FULL:-$HOME}:/4']"
+    files = {".env": "DATA=${PWD}/data\nFULL=/srv/data"}
+    project = read(web(mounts), files=files, environment={"PWD": "/here", "HOME": "/home/me"})
+    assert [target for _, target in project.local_mounts] == ["/1", "/2"]
 
 
 def test_an_unquoted_password_is_not_printed_as_an_alias():
@@ -381,7 +423,7 @@ EXPLOSIONS = {
         "1.yml": "configs: {a: {content: [" + "$A9, " * 200 + "]}}",
         ".env": "\n".join(doubling("A0=" + "a" * 1000, "A{new}=${{A{old}}}${{A{old}}}")[:10]),
     },
-    "20000 values": {"1.yml": web("ports: [1-65535]")},
+    "20000 values": {"1.yml": web(f"ports: [{'1-1000, ' * 5}]")},
 }
 
 

@@ -31,7 +31,6 @@ services:
     volumes:
       - ./postgres:/var/lib/postgresql/data
       - ${PWD}/uploads/:/uploads:ro
-      - ./uploads/empty:/empty:ro
 """
 
 
@@ -63,7 +62,7 @@ def test_the_override_explains_each_change_and_makes_the_stack_deployable():
 
 
 def test_a_volumes_name_depends_only_on_its_path(monkeypatch):
-    paths = ["./a/b", "./a-b", "./A/b", "../a/b", "~/a/b", ".", "./数据", "./$$a: #b"]
+    paths = ["./a/b", "./a-b", "./A/b", "../a/b", "./数据", "./$$a: #b"]
     mounts = [f"{{type: bind, source: '{path}', target: /{n}}}" for n, path in enumerate(paths)]
     together = sources(fixed(web(f"volumes: [{', '.join(mounts)}]", "volumes: {a-b: {}}")))
     assert len({*together.values(), "shop_a-b"}) == len(paths) + 1
@@ -92,17 +91,85 @@ def test_a_missing_file_does_not_become_a_volume():
 @pytest.mark.parametrize(
     "text",
     [
-        web("gpus: all, memswap_limit: 1g, post_start: [{command: a}]"),
-        web("deploy: {resources: {reservations: {devices: [{capabilities: [gpu]}]}}}"),
+        web("cpu_shares: 512, memswap_limit: 1g"),
         web("deploy: {mode: replicated-job, update_config: {delay: 1s}}"),
         web("networks: {default: {interface_name: a}}", "networks: {default: {enable_ipv6: true}}"),
-        web("models: [a]", "models: {a: {model: b}}"),
         "services: {'on': {extends: base}, base: {image: a, cpuset: '0', ports: ['[::1]:1:1']}}",
     ],
 )
-def test_refused_keys_are_removed(text):
+def test_keys_that_only_tune_a_service_are_removed(text):
     assert "--print-fixes" in problems(text)[-1].message
     fixed(text)
+
+
+def test_init_scripts_still_run_although_their_directory_is_writable():
+    write("init/1.sql", "CREATE TABLE a ();")
+    stack = fixed(web("volumes: ['./init:/docker-entrypoint-initdb.d']"))
+    assert [each["File"]["Name"] for each in field(stack, "Configs")] == [
+        "/docker-entrypoint-initdb.d/1.sql"
+    ]
+
+
+def test_a_writable_directory_of_settings_is_deployed_once_it_is_read_only():
+    write("caddy/Caddyfile", "example.com")
+    [problem] = problems(web("volumes: ['./caddy:/etc/caddy']"))
+    assert "add `:ro`" in problem.hint
+    [file] = fixed(web("volumes: ['./caddy:/etc/caddy:ro']")).files
+    assert file.content == b"example.com"
+
+
+@pytest.mark.parametrize(
+    ("mounts", "files"),
+    [
+        pytest.param(["${HOME}/app/data:/data"], [], id="home directory"),
+        pytest.param(["~/data:/data"], [], id="tilde"),
+        pytest.param(["${HOME}/app.yml:/app.yml"], [], id="missing file in the home directory"),
+        pytest.param(["./www:/www:ro", "./www/challenge:/challenge"], ["www/a"], id="nested"),
+        pytest.param(["./data:/data", "./data/db:/db"], [], id="nested data"),
+        pytest.param(["./default.vcl:/etc/varnish/default.vcl"], [], id="unusual suffix"),
+        pytest.param(["./init:/docker-entrypoint-initdb.d"], [], id="missing scripts"),
+        pytest.param(["./site:/site:ro"], [], id="nothing to read"),
+        pytest.param(["./site:/site:ro"], [f"site/{n}.png" for n in range(11)], id="many files"),
+        pytest.param([".:/app"], ["main.py"], id="source code"),
+        pytest.param(["./sites:/etc/nginx/sites"], ["sites/default"], id="settings"),
+    ],
+)
+def test_no_empty_volume_replaces_a_path_that_may_be_for_something_else(mounts, files):
+    for path in files:
+        write(path, "text")
+    text = web(f"volumes: {mounts}")
+    found = problems(text)
+    assert len(found) == len(mounts)
+    assert all("for a path on the nodes, write it in full" in each.hint for each in found)
+    assert problems(text, override_file(project(text))) == found
+
+
+def test_a_port_that_a_service_on_the_nodes_network_may_need_is_not_removed():
+    proxy = "  proxy: {image: a, network_mode: host}"
+    text = web("ports: ['127.0.0.1:8080:80', '25:25']", proxy)
+    override = override_file(project(text))
+    assert "still reach" not in override
+    [problem] = problems(text, override)
+    assert "if proxy connects to it" in problem.hint
+    assert "web:80" in problem.hint
+
+
+def test_only_mail_ports_move_to_host_mode():
+    ports = field(fixed(web("ports: ['25:25', '80:80', '2587:587']")), "EndpointSpec.Ports")
+    assert [each["PublishMode"] for each in ports] == ["host", "ingress", "host"]
+
+
+@pytest.mark.parametrize("networks", ["{a.b: {}, a-b: {}}", "{a.b: {name: x.y}, a-b: {name: x-y}}"])
+def test_a_network_with_a_dotted_name_is_renamed_and_stays_separate(networks):
+    stack = fixed(web("networks: [a.b, a-b]", f"networks: {networks}"))
+    assert len({each.name for each in stack.networks}) == 2
+
+
+def test_the_fix_for_a_service_without_a_network_keeps_it_cut_off():
+    [problem] = problems(web("network_mode: none"))
+    [network] = specs(web(*re.findall("`(.*?)`", problem.hint))).networks
+    assert network.spec
+    assert network.spec["Internal"]
 
 
 def test_what_remains_is_listed_without_values():
@@ -134,7 +201,8 @@ def test_the_printed_command_copies_a_directory(tmp_path):
     ("text", "replaced"),
     [
         ("    volumes:\n      - ./data:/data\n", "- ./data:/data"),
-        ('    ports:\n      - "127.0.0.1:53:53/udp"\n', '- "127.0.0.1:53:53/udp"'),
+        ('    ports:\n      - "127.0.0.1:69:69/udp"\n', '- "127.0.0.1:69:69/udp"'),
+        ('    ports:\n      - "25:25"\n', '- "25:25"'),
         ("    volumes: [data:/data]\n", ""),
         ("    networks: [back]\n", ""),
         ("    secrets: [word]\n", ""),

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.laptop.deploy.translate.fixes import override_file
 from nodeagent.laptop.deploy.translate.keys import KEYS, Outcome
-from tests.unit.laptop.deploy.translate.projects import problems, specs, web
+from tests.unit.laptop.deploy.translate.projects import problems, project, specs, web
 
 SPECIFICATION = Path(__file__).with_name("compose_spec_keys.txt").read_text().splitlines()[1:]
 
@@ -32,31 +33,53 @@ def test_keys_that_cannot_matter_share_one_note():
     assert stack.notes == [
         "Ignoring keys that have no effect in a Swarm: build, expose, volumes.selinux."
     ]
-    assert not stack.warnings
 
 
 @pytest.mark.parametrize(
     "keys",
     [
         *("cgroup_parent: a", "cgroupns_mode: host", "devices: [/dev/dri]", "domainname: a.b"),
-        *("external_links: [a]", "ipc: host", "mac_address: a", "pid: host", "privileged: true"),
-        *("userns_mode: host", "network_mode: none", "network_mode: 'container:vpn'"),
-        *("network_mode: host, networks: [default]", "security_opt: ['seccomp:./profile.json']"),
+        *("external_links: ['a:b']", "ipc: host", "mac_address: a", "pid: host"),
+        *("privileged: true", "userns_mode: host", "runtime: runsc", "gpus: all", "cgroup: host"),
+        *("network_mode: none", "network_mode: 'container:vpn'", "network_mode: 'service:db'"),
+        *("network_mode: host, networks: [default]", "network_mode: other"),
+        *("network_mode: bridge, links: [db]", "volumes_from: [db]", "use_api_socket: true"),
+        *("security_opt: ['seccomp:./missing.json']", "security_opt: [seccomp=compose.yaml]"),
+        *("security_opt: [apparmor=own]", "security_opt: [systempaths=unconfined]"),
         *("networks: {default: {ipv4_address: 10.0.0.5}}", "tmpfs: ['/run:uid=1']", "tmpfs: run"),
         *("restart: sometimes", "dns: example.com", "depends_on: [nothing]", "entrypoint: []"),
         *("volumes: [{type: bind, source: /a, target: /a, bind: {odd: 1}}]", "shm_size: much"),
-        *("healthcheck: {test: [curl]}", "ports: [{target: 1, mode: hots}]"),
+        "volumes: [{type: bind, source: /a, target: /a, bind: {recursive: readonly}}]",
+        *("healthcheck: {test: [curl]}", "ports: [{target: 1, mode: hots}]", "pull_policy: nevr"),
+        *("platform: wasi/wasm", "post_start: [{command: a}]", "tmpfs: /a, volumes: [/a]"),
+        "deploy: {resources: {reservations: {devices: [{capabilities: [gpu]}]}}}",
     ],
 )
-def test_what_dockers_client_ignored_gets_a_warning_with_its_line(keys):
-    assert [(each.file, each.line) for each in specs(web(keys)).warnings] == [("compose.yaml", 4)]
+def test_what_would_not_take_effect_is_refused_and_the_override_leaves_it(keys):
+    text = web(keys, "  db: {image: db}")
+    [problem] = problems(text)
+    assert (problem.file, problem.line) == ("compose.yaml", 4)
+    assert problem.hint
+    override = override_file(project(text))
+    assert "for you to decide:\n# - compose.yaml:4: service web" in override
+    assert problems(text, override) == (problem,)
+
+
+@pytest.mark.parametrize("driver", ["", "driver: bridge,"])
+@pytest.mark.parametrize(
+    "option", ["enable_icc: 'false'", "enable_ip_masquerade: 0", "host_binding_ipv4: 127.0.0.1"]
+)
+def test_a_bridges_isolation_is_not_dropped(driver, option):
+    options = f"driver_opts: {{com.docker.network.bridge.{option}}}"
+    [problem] = problems(web("", f"networks: {{default: {{{driver} {options}}}}}"))
+    assert "an overlay network cannot apply" in problem.message
 
 
 def test_a_value_that_a_swarm_has_anyway_is_not_reported():
-    keys = "privileged: false, ipc: private, runtime: runc, network_mode: bridge"
-    stack = specs(web(keys, "networks: {default: {enable_ipv4: true, enable_ipv6: false}}"))
-    assert not stack.warnings
-    assert not stack.notes
+    keys = "privileged: false, ipc: shareable, runtime: runc, external_links: [a], platform: linux"
+    options = "driver_opts: {com.docker.network.bridge.enable_icc: 'true'}"
+    network = f"networks: {{default: {{enable_ipv4: true, enable_ipv6: false, {options}}}}}"
+    assert not specs(web(f"{keys}, tmpfs: '/a:noatime,uid=0'", network)).notes
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ tests/contract/test_stack_specs.py compares the other keys with that client.
 
 from __future__ import annotations
 
+import base64
+
 import pytest
 
 from tests.unit.laptop.deploy.translate.projects import field, problems, specs, web, write
@@ -32,7 +34,9 @@ def on_default(*aliases):
         ("shm_size: 1g", "Mounts", tmpfs("/dev/shm", SizeBytes=1 << 30, Mode=0o1777)),
         ("tmpfs: '/a:size=2m,mode=770'", "Mounts", tmpfs("/a", SizeBytes=2 << 20, Mode=0o770)),
         ("tmpfs: ['/a:rw,exec']", "Mounts", tmpfs("/a", Options=[["exec"]])),
-        ("tmpfs: /a, volumes: [/a]", "Mounts", [{"Type": "volume", "Target": "/a"}]),
+        ("shm_size: 1g, volumes: [/dev/shm]", "Mounts", [{"Type": "volume", "Target": "/dev/shm"}]),
+        ("network_mode: bridge", "Networks", None),
+        ("platform: linux/arm64/v8", "Placement.Constraints", ["node.platform.arch == aarch64"]),
         ("restart: unless-stopped", "RestartPolicy", None),
         ("restart: no", "RestartPolicy", {"Condition": "none"}),
         ("restart: on-failure", "RestartPolicy", {"Condition": "on-failure"}),
@@ -62,7 +66,13 @@ def on_default(*aliases):
 def test_a_key_is_translated(keys, path, expected):
     stack = specs(web(keys))
     assert field(stack, path) == expected
-    assert not stack.warnings
+
+
+def test_a_seccomp_profile_is_sent_with_the_service():
+    write("profile.json", '{\n  "defaultAction": "SCMP_ACT_LOG"\n}')
+    seccomp = field(specs(web("security_opt: ['seccomp:./profile.json']")), "Privileges.Seccomp")
+    assert seccomp["Mode"] == "custom"
+    assert base64.b64decode(seccomp["Profile"]) == b'{"defaultAction":"SCMP_ACT_LOG"}'
 
 
 def test_a_port_for_ipv4_and_ipv6_is_published_once_and_a_host_port_by_two_services():
@@ -84,11 +94,9 @@ def test_only_used_networks_are_created_and_a_bridge_is_an_overlay():
     ]
 
 
-def test_a_link_is_an_alias_and_volumes_from_shares_named_volumes():
-    other = "  db: {image: db, volumes: ['data:/data']}\nvolumes: {data: {}}"
-    stack = specs(web("links: ['db:sql'], volumes_from: ['db:ro']", other))
+def test_a_link_is_an_alias():
+    stack = specs(web("links: ['db:sql']", "  db: {image: db}"))
     assert field(stack, "Networks", "db") == on_default("db", "sql")
-    assert field(stack, "Mounts") == [field(stack, "Mounts", "db")[0] | {"ReadOnly": True}]
 
 
 def test_a_pull_policy_keeps_the_digest():
@@ -181,21 +189,11 @@ def test_an_explicit_job_stays_as_it_is():
     assert field(stack, "RestartPolicy") is None
 
 
-def test_only_the_dependencies_that_can_be_awaited_remain():
-    rest = """\
-  a: {image: a, depends_on: [b, db]}
-  b: {image: a, depends_on: [a, b]}
-  db: {image: a}
-  debug: {image: a, profiles: [debug]}
-"""
-    stack = specs(web("depends_on: {a: {}, debug: {}, gone: {required: false}}", rest))
-    assert {each.key: list(each.depends_on) for each in stack.services} == {
-        "web": ["shop_a"],
-        "a": ["shop_db"],
-        "b": [],
-        "db": [],
-    }
-    assert [each.line for each in stack.warnings] == [4, 5, 6, 6]
+def test_a_dependency_that_is_not_required_may_be_missing():
+    rest = "  db: {image: a}\n  debug: {image: a, profiles: [debug]}"
+    optional = "debug: {required: false}, gone: {required: false}"
+    stack = specs(web(f"depends_on: {{db: {{}}, {optional}}}", rest))
+    assert list(stack.by_name["shop_web"].depends_on) == ["shop_db"]
 
 
 # -- Refusals
@@ -216,11 +214,10 @@ def test_only_the_dependencies_that_can_be_awaited_remain():
         (web("volumes: ['data:/a']"), "the volume data is not defined"),
         (web("secrets: [a]"), "the secret a is not defined"),
         (web("configs: ['${A}']"), "the variable A is not set"),
-        (web("networks: [a.b]", "networks: {a.b: {}}"), "does not accept the name shop_a.b"),
         (web("", "networks: {default: {driver: macvlan}}"), "with the driver macvlan"),
         (web("", "networks: {default: {name: host}}"), "host is a network of the Engine"),
         (web("", "networks: {default: {ipam: {config: [{subnet: a}]}}}"), "invalid address"),
-        (web("ports: ['80:1']", "  b: {image: b, ports: ['79-81:2']}"), "80/tcp is already"),
+        (web("ports: ['80:1']", "  b: {image: b, ports: ['80:2']}"), "80/tcp is already"),
         (web("ports: ['80:1', '80:2']"), "80/tcp is already"),
         (web("ports: [{target: 1, published: 70000}]"), "up to 65535"),
         (web("environment: ['A={{.Task.slot}}']"), ".Task has ID, Name, Slot"),
@@ -235,7 +232,21 @@ def test_only_the_dependencies_that_can_be_awaited_remain():
         (web("volumes: [{type: npipe, source: a, target: /a}]"), "unknown value"),
         (web("volumes: [{type: tmpfs, source: a, target: /a}]"), "cannot have a source"),
         (web("volumes: ['data:/a']", "volumes: {data: {name: a/b}}"), "the name a/b"),
-        (web("volumes_from: [b]", "  b: {image: b, volumes: [/a]}"), "only the named volumes"),
+        (web("volumes: [{type: volume, target: /a, volume: {subpath: a}}]"), "have a subpath"),
+        (web("depends_on: [a]", "  a: {image: a, links: [web]}"), "web -> a -> web"),
+        (web("depends_on: [web]"), "web -> web"),
+        (web("depends_on: [a]", "  a: {image: a, profiles: [b]}"), "profile is not selected"),
+        (web("deploy: {replicas: 1000000000}"), "at most 10000"),
+        (web("ports: ['1-1000', '2001-3000']"), "more than 1024 ports"),
+        (web("ports: ['8000-8003:80']"), "cannot choose a free port from 8000-8003"),
+        (web("ports: ['80:80']", "networks: {default: {internal: true}}"), "are all internal"),
+        (web("ports: ['22:22']"), "need port 22/tcp for SSH"),
+        (web("ports: [{target: 1, published: 2377, mode: host}]"), "need port 2377/tcp"),
+        (web("ports: ['4789:1/udp']"), "need port 4789/udp"),
+        (web("ports: ['53:53/udp']"), "need port 53/udp"),
+        (web("ports: ['8500:8500']"), "need port 8500/tcp"),
+        (web("volumes: ['db:/a']", "volumes: {db: {driver_opts: {device: $PWD/a}}}"), "computer"),
+        (web("volumes: ['db:/a']", "volumes: {db: {driver_opts: {device: ./a}}}"), "computer"),
         (web("deploy: {placement: {constraints: [node.role=worker]}}"), "this constraint"),
         (web("deploy: {placement: {constraints: ['node.role == ']}}"), "this constraint"),
         (web("mem_limit: 512"), "at least 4 MiB"),
@@ -272,6 +283,24 @@ def test_what_the_engine_would_refuse_is_one_problem_with_a_line(text, expected)
     [problem] = problems(text)
     assert expected in str(problem)
     assert problem.line
+
+
+@pytest.mark.parametrize(
+    "text", ["", "# nothing\n", "services:", "services: {}", "volumes: {a: }", web("profiles: [a]")]
+)
+def test_a_stack_without_services_is_refused(text):
+    [problem] = problems(text)
+    assert ("--profile" if "profiles" in text else "undeploy") in problem.hint
+
+
+def test_a_port_is_free_if_the_nodes_need_it_only_with_another_protocol_or_as_a_target():
+    ports = field(specs(web("ports: ['22:22/udp', '2222:22', '4789:1']")), "EndpointSpec.Ports")
+    assert [each["PublishedPort"] for each in ports] == [22, 2222, 4789]
+
+
+def test_a_problem_of_a_whole_service_is_not_reported_in_the_override():
+    [problem] = problems("services:\n  web: {build: .}", "\n\nservices: {web: {user: me}}")
+    assert (problem.file, problem.line) == ("compose.yaml", 2)
 
 
 def test_all_problems_are_reported_at_once_and_in_order():
