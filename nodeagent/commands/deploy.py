@@ -45,6 +45,27 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--json", action="store_true", help="with --plan: print JSON")
     about = "print an override file that replaces what a Swarm cannot do, such as mounting ./data"
     parser.add_argument("--print-fixes", action="store_true", help=about)
+    add_switch_option(parser)
+
+
+def add_switch_option(parser: argparse.ArgumentParser) -> None:
+    about = "let this service start on another volume or path than it uses now; can be repeated"
+    parser.add_argument("--switch-data", action="append", default=[], metavar="SERVICE", help=about)
+
+
+def switching_services(stack: StackSpecs, arguments: argparse.Namespace) -> list[str]:
+    """Return the full names for `--switch-data`; raises UsageError for an unknown one."""
+    names = {key: each.name for each in stack.services for key in (each.name, each.key)}
+    for unknown in (each for each in arguments.switch_data if each not in names):
+        keys = ", ".join(sorted(each.key for each in stack.services))
+        raise UsageError(
+            f"--switch-data: stack {stack.name} has no service {unknown}; it has {keys}"
+        )
+    return [names[each] for each in arguments.switch_data]
+
+
+def switch_options(arguments: argparse.Namespace) -> list[str]:
+    return [word for name in arguments.switch_data for word in ("--switch-data", name)]
 
 
 def add_timeout_option(parser: argparse.ArgumentParser) -> None:
@@ -102,6 +123,7 @@ def _deploy(
         explain=partial(explain_service, cluster),
         logins=logins_for(stack, cluster),
         former_name=former_name,
+        switching=switching_services(stack, arguments),
     )
     server, swarm = find_manager(cluster)
     target = DeployTarget(cluster, server)
@@ -123,4 +145,5 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
         command += ["--profile", profile]
     for path in arguments.env_file:
         command += ["--env-file", str(path)]
+    command += switch_options(arguments)
     return [*command, "--prune"] if arguments.prune else command

@@ -8,7 +8,13 @@ from typing import Any
 
 from nodeagent.commands.arguments import PLAN_HELP
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster, refuse_options
-from nodeagent.commands.deploy import add_timeout_option, logins_for
+from nodeagent.commands.deploy import (
+    add_switch_option,
+    add_timeout_option,
+    logins_for,
+    switch_options,
+    switching_services,
+)
 from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit
 from nodeagent.machine.terminal import confirm
@@ -26,6 +32,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     add_timeout_option(parser)
+    add_switch_option(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -55,10 +62,13 @@ def run(arguments: argparse.Namespace) -> int:
             str(directory.path),
             history.stack,
             f"--to={release.number}",
+            *["--yes"] * arguments.yes,
+            *switch_options(arguments),
         ],
         is_pruning=True,
         timeout_s=arguments.timeout,
         explain=partial(explain_service, cluster),
+        switching=switching_services(stack, arguments),
         rollback_to=release,
         logins=logins_for(stack, cluster),
     )

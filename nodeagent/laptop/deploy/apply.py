@@ -1,4 +1,4 @@
-"""The fifth stage of `deploy`: sends a plan's changes in their order, and waits for the result.
+"""The sixth stage of `deploy`: sends a plan's changes in their order, and waits for the result.
 
 A service is sent when those that it depends on are ready, together with all others that are.
 """
@@ -11,9 +11,10 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy import fields
+from nodeagent.laptop.deploy.handover import Handover, TimedOut
 from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout
@@ -22,20 +23,13 @@ from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest, ServiceR
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared import service_state
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import problems
-from nodeagent.shared.volumes.judge import StackChange, judge_volumes
 
 POLL_S = 1.0
 RETRY_S = 10.0
 #: The Swarm has changed the service's version meanwhile, or has yet to release a port.
 _TRANSIENT_REFUSALS = ("out of sequence", "is already in use")
-
-
-class TimedOut(RefusedError):
-    exit_code = Exit.WAITING
 
 
 @dataclass
@@ -52,33 +46,44 @@ class Applier:
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
     kept_files: Collection[FileId] = ()  # the configs and secrets of stored releases
     _unsent: list[ServiceChange] = field(default_factory=list)
-    _has_made_room: bool = False
 
     def run(self) -> SwarmListing:
         """Return the listing in which all services are up; raises RefusedError and HostError."""
+        rollout = self._begin()
+        while True:
+            while ready := self._ready(rollout):
+                self._send_services(ready, rollout)
+            self._make_room_unless_awaiting_job(rollout)
+            listing = self._follow(rollout)
+            if not (self._unsent or rollout.unfinished):
+                break
+        self._check_stored_specs(listing)
+        self._remove_unused_files(listing)
+        return listing
+
+    def _begin(self) -> StackRollout:
+        """Make the changes that affect no running task."""
         plan = self.plan
         self._unsent = [each for each in plan.services if each.action != "unchanged"]
-        ended = {task.id for task in plan.seen.swarm.tasks if task.has_ended}
-        rollout = StackRollout(list(self._unchanged), ended, self.say)
         if self._unsent or plan.objects.requests or plan.volumes.removed:
             self.say(f"Deploying stack {plan.stack.name} through {self.target.server.name}.")
         self.confirm_lock()
         self._send(plan.objects.requests, [])
-        self._record_volumes()
-        while True:
-            ready = self._ready(rollout)
-            # Until a migration has succeeded, the old release keeps all the services that it can.
-            if any(map(self._needs_room, ready)) or not self._awaits_job(rollout):
-                self._make_room()
-            if ready:
-                self._send_services(ready)
-                rollout.names.extend(change.name for change in ready)
-                continue
-            listing = self._follow(rollout)
-            if not (self._unsent or rollout.unfinished):
-                self._check_stored_specs(listing)
-                self._remove_unused_files(listing)
-                return listing
+        self._handover.prepare_nodes()
+        ended = {task.id for task in plan.seen.swarm.tasks if task.has_ended}
+        return StackRollout(list(self._unchanged), ended, self.say)
+
+    @cached_property
+    def _handover(self) -> Handover:
+        return Handover(
+            plan=self.plan,
+            target=self.target,
+            directory=self.directory,
+            clock=self.clock,
+            say=self.say,
+            confirm_lock=self.confirm_lock,
+            timeout_s=self.timeout_s,
+        )
 
     @cached_property
     def _unchanged(self) -> list[str]:
@@ -109,30 +114,26 @@ class Applier:
             blocked.add(change.name)
         return False
 
-    def _awaits_job(self, rollout: StackRollout) -> bool:
-        """Whether a job that another service awaits has yet to succeed."""
-        return any(
+    def _make_room_unless_awaiting_job(self, rollout: StackRollout) -> None:
+        """Until a migration has succeeded, the old release keeps all the services that it can."""
+        is_awaiting_job = any(
             condition == "service_completed_successfully" and not rollout.meets(name, condition)
             for change in self._unsent
             for name, condition in change.wanted.depends_on.items()
         )
+        if not is_awaiting_job:
+            self._handover.make_room()
 
     # -- Sending
 
-    def _record_volumes(self) -> None:
-        """Record the volumes' nodes. A record is removed only if no node has its volume."""
-        commands = []
-        for volume, node in self.plan.volumes.records.items():
-            former = [each for each in self.plan.seen.locations.nodes_of(volume) if each != node]
-            commands += [problems.label_command("rm", [volume], each) for each in former]
-            commands.append(problems.label_command("add", [volume], node))
-        if commands:
-            self.target.run(" && ".join(commands))
-
-    def _send_services(self, changes: Sequence[ServiceChange]) -> None:
-        self._remove_replaced([each for each in changes if each.action == "replace"])
+    def _send_services(self, changes: Sequence[ServiceChange], rollout: StackRollout) -> None:
+        if any(map(self._handover.needs_room, changes)):
+            self._handover.make_room()
+        self._make_room_unless_awaiting_job(rollout)
+        self._handover.remove_replaced(changes)
         self.confirm_lock()
         self._send([], list(map(self._request, changes)))
+        rollout.names.extend(change.name for change in changes)
 
     def _request(self, change: ServiceChange) -> ServiceRequest:
         request, present = (
@@ -165,57 +166,6 @@ class Applier:
         title = one_line(f"{(objects or services)[0].name} was not deployed: {cause}.")
         raise RefusedError("\n".join([title, *self._describe_unsent()]))
 
-    # -- Stopping what is in the way
-
-    def _needs_room(self, change: ServiceChange) -> bool:
-        """Whether a service may need a volume or a port of one that has to stop."""
-        volumes, service = self.plan.volumes, change.service
-        sources = {mount.data_name for mount in service.template.mounts}
-        released = {port.published for each in volumes.removed for port in each.allocated_ports}
-        return (
-            change.present in volumes.stopped
-            or not sources.isdisjoint(volumes.taken_over)
-            or not released.isdisjoint(port.published for port in service.ports)
-        )
-
-    def _make_room(self) -> None:
-        """Stop and remove services, once. A stopped one is started again when it is sent."""
-        if self._has_made_room:
-            return
-        self._has_made_room, volumes = True, self.plan.volumes
-        if volumes.stopped or volumes.removed:
-            self.confirm_lock()
-        for service in volumes.stopped:
-            if service.is_replicated:
-                self.target.run_docker("service", "scale", "--detach", f"{service.name}=0")
-            else:
-                self.target.run_docker("service", "rm", service.id)
-        if volumes.removed:
-            self.target.run_docker("service", "rm", *(service.id for service in volumes.removed))
-        if volumes.taken_over:
-            self._wait_until_stopped(self._earlier_writers)
-
-    def _earlier_writers(self, swarm: SwarmListing) -> list[SwarmTask]:
-        """These may also be from `docker stack rm`, which does not wait for its tasks."""
-        change = StackChange([each.wanted.service for each in self.plan.services])
-        facts = judge_volumes(replace(self.plan.seen.locations, swarm=swarm), change)
-        volumes = [facts[name] for name in self.plan.volumes.taken_over if name in facts]
-        return [task for volume in volumes for task in volume.stopping]
-
-    def _remove_replaced(self, changes: Sequence[ServiceChange]) -> None:
-        ids = {change.present.id for change in changes if change.present}
-        if not ids:
-            return
-        self.confirm_lock()
-        if present := ids & {each.id for each in self.target.read_swarm()[0].services}:
-            self.target.run_docker("service", "rm", *sorted(present))
-        self._wait_until_stopped(
-            lambda swarm: [t for t in live_tasks(swarm) if t.service_id in ids]
-        )
-
-    def _wait_until_stopped(self, find: Callable[[SwarmListing], Sequence[SwarmTask]]) -> None:
-        wait_until_stopped(find, self.target, self.directory, self.clock, self.say, self.timeout_s)
-
     # -- Waiting for the result
 
     def _follow(self, rollout: StackRollout) -> SwarmListing:
@@ -241,14 +191,14 @@ class Applier:
         return "\n".join([title, *lines, *self._describe_unsent()])
 
     def _describe_unsent(self) -> Iterator[str]:
-        stopped = self.plan.volumes.stopped if self._has_made_room else ()
+        stopped = self.plan.volumes.stopped if self._handover.has_made_room else ()
         groups: dict[str, list[str]] = {}
         for change in self._unsent:
             state = "Not updated" if change.present else "Not created"
             if change.present in stopped:
                 state = "Stopped until the next deployment"
             groups.setdefault(state, []).append(change.name)
-        if not self._has_made_room and self.plan.volumes.removed:
+        if not self._handover.has_made_room and self.plan.volumes.removed:
             groups["Not removed"] = [service.name for service in self.plan.volumes.removed]
         yield from (one_line(f"{state}: {', '.join(groups[state])}.") for state in groups)
 
@@ -265,15 +215,16 @@ class Applier:
     # -- Afterwards
 
     def _check_stored_specs(self, listing: SwarmListing) -> None:
-        """A manager with an older Engine drops a field that it does not know, without an error."""
+        """An Engine drops a field that it does not know, even one that we know nothing about."""
         for change in self.plan.services:
             found = fields.differences(listing.by_name[change.name].spec, change.spec)
             lost = [each.name for each in found if each.part == "task"]
             # The Swarm stores the networks' ids in place of their names.
             if lost := [name for name in lost if not name.startswith("networks ")]:
-                self.say(
-                    one_line(f"Warning: {change.name}: Docker did not store {', '.join(lost)}.")
+                message = (
+                    f"{change.name} runs without {', '.join(lost)}, which Docker did not store"
                 )
+                raise RefusedError(one_line(f"{message}: upgrade Docker, or remove that key"))
 
     def _remove_unused_files(self, listing: SwarmListing) -> None:
         """Remove old configs and secrets. The Swarm refuses if one is now in use again."""
@@ -284,33 +235,3 @@ class Applier:
                 self.say(one_line(f"Removed the unused {kind} {name}."))
             except HostError as error:
                 self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))
-
-
-def live_tasks(swarm: SwarmListing) -> list[SwarmTask]:
-    """Return the tasks that have a container or may get one, on the nodes that still report."""
-    tasks = [task for task in swarm.tasks if task.is_active or task.has_container]
-    return [task for task in tasks if swarm.node_of(task).state == "ready"]
-
-
-def wait_until_stopped(
-    find: Callable[[SwarmListing], Sequence[SwarmTask]],
-    target: DeployTarget,
-    directory: ClusterDirectory,
-    clock: Clock,
-    say: Callable[[str], None],
-    timeout_s: float,
-) -> None:
-    """Return when `find` finds no task any more; raises TimedOut."""
-    has_waited = False
-    for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
-        swarm = target.read_swarm()[0]
-        tasks = find(swarm)
-        if not tasks:
-            return
-        node = swarm.node_of(tasks[0]).name
-        if not has_waited:
-            say(one_line(f"Waiting for a container on {node} to stop."))
-        has_waited = True
-    stop = directory.command("ssh", node, "--", "docker", "stop", tasks[0].container_id[:12])
-    title = f"a container on {node} has not stopped after {timeout_s:g} s"
-    raise TimedOut(f"{one_line(title)}. Stop it, and run this again:\n  {one_line(stop)}")

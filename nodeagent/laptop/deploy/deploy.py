@@ -1,4 +1,4 @@
-"""`deploy`: takes a stack's specs through the stages observe, plan, apply and follow.
+"""`deploy`: takes a stack's specs through the stages from complete to follow.
 
 Everything that a later run needs is in the Swarm: labels, constraints, names and stored releases.
 It plans under the lock, so that no other command changes what it has checked.
@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
+from functools import cached_property
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply import Applier
+from nodeagent.laptop.deploy.completion import complete
+from nodeagent.laptop.deploy.image_lookup import ImageLookup
 from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
 from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan_output import decisions, plan_lines
@@ -29,7 +32,6 @@ from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.records.volume_records import VolumeRestore
@@ -52,6 +54,9 @@ class DeployRequest:
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # by the registry
     former_name: str = ""  # that the stack has if COMPOSE_PROJECT_NAME is ignored, as in 0.5.0
+    switching: Collection[
+        str
+    ] = ()  # the services that may start on other data, by their full names
     rollback_to: Release | None = None  # the release that the stack's specs are from
 
 
@@ -67,7 +72,8 @@ class Deployment:
 
     def plan(self, swarm: SwarmListing) -> Plan:
         """Return the plan, without the lock and without changing anything."""
-        return self._plan(self._observe(swarm))
+        stack = self._complete(swarm)
+        return self._plan(stack, self._observe(stack, swarm))
 
     def preview(self, swarm: SwarmListing) -> None:
         plan = self.plan(swarm)
@@ -84,15 +90,20 @@ class Deployment:
             self._print(confirmed)
             confirm(f"{self._verb.capitalize()} stack {self._stack.name}?")
         while True:
-            with self._locked(swarm) as confirm_lock:
-                seen = self._observe(self.target.read_swarm()[0])
-                planner = self._planner(seen)
+            claimed = self._complete(swarm)  # before the lock, since a node may have to pull
+            with self._locked(claimed, swarm) as confirm_lock:
+                swarm = self.target.read_swarm()[0]
+                stack = self._complete(swarm)
+                if not _volume_names(stack) <= _volume_names(claimed):
+                    continue
+                seen = self._observe(stack, swarm)
+                planner = self._planner(stack, seen)
                 # The agents continue a move or a restore whose command was interrupted.
                 running = list(filter(_ends_by_itself, planner.restores))
                 if not running:
-                    self._deploy(self._plan(seen), confirmed, confirm_lock)
+                    self._deploy(self._plan(stack, seen), confirmed, confirm_lock)
                     return
-            self._wait_for_restores(planner, running[0])
+            self._wait_for_restores(stack, planner, running[0])
 
     @property
     def _verb(self) -> str:
@@ -102,25 +113,31 @@ class Deployment:
     def _stack(self) -> StackSpecs:
         return self.request.stack
 
-    @property
-    def _services(self) -> list[SwarmService]:
-        return [each.service for each in self._stack.services]
+    @cached_property
+    def _images(self) -> ImageLookup:
+        request = self.request
+        return ImageLookup(request.stack, request.logins, self.target, self.say, request.timeout_s)
 
     @property
     def _keys(self) -> KvKeys:
         return keys_of(self.directory.cluster_name())
 
-    # -- Locking and observing
+    # -- Completing, locking and observing
+
+    def _complete(self, swarm: SwarmListing) -> StackSpecs:
+        self._refuse_other_name(swarm)
+        is_rollback = self.request.rollback_to is not None
+        return complete(self._stack, self._images.find(swarm), swarm, is_rollback=is_rollback)
 
     @contextlib.contextmanager
-    def _locked(self, swarm: SwarmListing) -> Iterator[Callable[[], None]]:
+    def _locked(self, stack: StackSpecs, swarm: SwarmListing) -> Iterator[Callable[[], None]]:
         """Hold the lock, and yield the function that confirms it.
 
         A stack without data can be deployed while Consul is down, since that may be the fix.
         """
-        is_needed = involves_data(self._stack, swarm)
+        is_needed = involves_data(stack, swarm)
         consul = self.target.consul(is_patient=is_needed)
-        lock = DataLock(consul, self._keys, self.clock, self._claim(swarm))
+        lock = DataLock(consul, self._keys, self.clock, self._claim(stack, swarm))
         confirm: Callable[[], None] = lock.confirm if is_needed else lambda: None
         with contextlib.ExitStack() as held:
             try:
@@ -131,25 +148,28 @@ class Deployment:
                 self.say("Continuing without a lock, because Consul does not answer.")
             yield confirm
 
-    def _claim(self, swarm: SwarmListing) -> Claim:
+    def _claim(self, stack: StackSpecs, swarm: SwarmListing) -> Claim:
         """Claim the volumes that may get a writer or a record; others can be shared with stacks."""
         labels = Locations(swarm, self._keys, {})
         volumes = set()
-        for service in self._services:
+        for service in (each.service for each in stack.services):
             for mount in local_mounts(service):
                 name = mount.data_name
                 is_sole_writer = not (mount.is_read_only or is_concurrent(service))
-                is_unrecorded = mount.kind == "volume" and not labels.is_recorded(name)
+                is_unrecorded = not labels.is_recorded(name)
                 if writers.is_data(name) and (is_sole_writer or is_unrecorded):
                     volumes |= {name, writers.directory_of(name, mount.driver_options, {})}
         name, owner = self._stack.name, describe_user(self.clock.now())
         command = "rollback" if self.request.rollback_to else "deploy"
         return Claim(f"{command} {name}", owner, (name,), tuple(sorted(volumes)))
 
-    def _observe(self, swarm: SwarmListing) -> Observation:
-        return observe(self._stack, swarm, self.target, self._keys, self.request.logins)
+    def _observe(self, stack: StackSpecs, swarm: SwarmListing) -> Observation:
+        chosen = self._images.find(swarm)
+        return observe(stack, swarm, self.target, self._keys, chosen, self.request.logins)
 
-    def _wait_for_restores(self, planner: VolumePlanner, first: VolumeRestore) -> None:
+    def _wait_for_restores(
+        self, stack: StackSpecs, planner: VolumePlanner, first: VolumeRestore
+    ) -> None:
         """Return when none is running any more; raises RefusedError after the timeout."""
         work = f"{'move' if first.is_move else 'restore'} of {' and '.join(first.names)}"
         self.say(one_line(f"Waiting, because the {work} has not finished."))
@@ -158,27 +178,32 @@ class Deployment:
             planner = replace(planner, locations=self.target.read_records(planner.locations))
             if not any(map(_ends_by_itself, planner.restores)):
                 return
-        raise refusal_error(self._stack.name, volume_refusals(self._stack, planner.plan()))
+        raise refusal_error(stack.name, volume_refusals(stack, planner.plan()))
 
     # -- Planning
 
-    def _planner(self, seen: Observation) -> VolumePlanner:
+    def _planner(self, stack: StackSpecs, seen: Observation) -> VolumePlanner:
         return VolumePlanner(
-            self._stack.name,
-            self._services,
-            seen.locations,
-            self.directory,
-            self.request.command,
-            self.request.is_pruning,
-            seen.unlisted,
-            self._stack.inactive_services,
+            stack=stack.name,
+            services=[each.service for each in stack.services],
+            locations=seen.locations,
+            directory=self.directory,
+            command=self.request.command,
+            is_pruning=self.request.is_pruning,
+            is_rollback=self.request.rollback_to is not None,
+            switching=self.request.switching,
+            inactive=stack.inactive_services,
+            required_paths={path for each in stack.services for path in each.required_paths},
+            unlisted=seen.unlisted,
+            listings=seen.listings,
+            images=seen.images,
         )
 
-    def _plan(self, seen: Observation) -> Plan:
-        self._refuse_other_name(seen.swarm)
-        plan = make_plan(self._stack, seen, self._planner(seen))
-        if self.request.rollback_to and plan.volumes.new_volumes:
-            raise refusal_error(self._stack.name, list(refuse_empty_volumes(plan, self.directory)))
+    def _plan(self, stack: StackSpecs, seen: Observation) -> Plan:
+        plan = make_plan(stack, seen, self._planner(stack, seen))
+        release = self.request.rollback_to
+        if release and (refusals := list(refuse_empty_volumes(release, plan, self.directory))):
+            raise refusal_error(stack.name, refusals)
         return plan
 
     def _refuse_other_name(self, swarm: SwarmListing) -> None:
@@ -235,15 +260,15 @@ class Deployment:
         self, plan: Plan, history: History, confirm_lock: Callable[[], None]
     ) -> SwarmListing:
         return Applier(
-            plan,
-            self.target,
-            self.directory,
-            self.clock,
-            self.say,
-            confirm_lock,
-            self.request.timeout_s,
-            self.request.explain,
-            history.files,
+            plan=plan,
+            target=self.target,
+            directory=self.directory,
+            clock=self.clock,
+            say=self.say,
+            confirm_lock=confirm_lock,
+            timeout_s=self.request.timeout_s,
+            explain=self.request.explain,
+            kept_files=history.files,
         ).run()
 
     def _with_way_back(self, error: RefusedError, history: History) -> RefusedError:
@@ -252,6 +277,10 @@ class Deployment:
             return error
         command = self.directory.command("rollback", history.stack)
         return type(error)(f"{error}\nTo return to release {previous.number}:\n  {command}")
+
+
+def _volume_names(stack: StackSpecs) -> set[str]:
+    return {mount.data_name for each in stack.services for mount in local_mounts(each.service)}
 
 
 def _ends_by_itself(restore: VolumeRestore) -> bool:

@@ -1,22 +1,58 @@
-"""Chooses the digest with which a service's image is deployed."""
+"""Chooses the digest with which a service's image is deployed, and records what it declares."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Collection, Sequence
 
+from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.specs import ServiceSpec
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 
+#: A label of a service: the volumes that its image declares, so that no node has to be asked again.
+VOLUMES_LABEL = "nodeagent.image-volumes"
 _DEFAULT_REGISTRY = "docker.io"
 
 
 @frozen_dataclass
+class ImageContents:
+    volumes: tuple[str, ...] = ()  # the paths that the image declares
+    filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
+
+
+@frozen_dataclass
+class RegistryAnswer:
+    """A registry has either described an image, refused that, or not answered."""
+
+    found: JsonObject | None = None  # of `GET /distribution/NAME/json`
+    error: str = ""  # in the words of the registry, or of the Engine
+    is_refused: bool = False
+    login_error: str = ""  # if it has described the image only without the user's login
+
+    @property
+    def accepts_login(self) -> bool:
+        return self.found is not None and not self.login_error
+
+
+@frozen_dataclass
 class Image:
+    """The image of one service."""
+
     reference: str
     platforms: Sequence[JsonObject] = ()  # the Swarm uses only nodes that have one of them
+    answer: RegistryAnswer | None = None  # None: its registry was not asked
+    contents: ImageContents | None = None  # None: no node could be asked, or it does not matter
+    lacking: Collection[str] = ()  # the nodes that neither have it nor can pull it
+    obstacle: str = ""  # why it cannot be deployed
+
+
+@frozen_dataclass
+class _DeclaredVolumes:
+    digest: str
+    paths: tuple[str, ...]
 
 
 def registry_of(image: str) -> str:
@@ -34,30 +70,50 @@ def normalized(image: str) -> str:
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
+def repository_of(image: str) -> str:
+    """Return an image's name without its tag and its digest."""
+    return normalized(image.partition("@")[0]).rpartition(":")[0]
+
+
 def needs_lookup(wanted: ServiceSpec, present: SwarmService | None) -> bool:
-    """Whether the registry's answer could change the service."""
+    """Whether the registry's answer could change the service's image."""
     is_fixed = wanted.keeps_digest or "@" in wanted.service.template.image
-    return not (is_fixed and present and _has_same_name(wanted, present))
+    return not (is_fixed and present and has_same_name(wanted, present))
 
 
 def choose(
-    wanted: ServiceSpec, present: SwarmService | None, answers: Mapping[str, JsonObject]
+    wanted: ServiceSpec, present: SwarmService | None, answer: RegistryAnswer | None
 ) -> Image:
     """Return the image to deploy. Without an answer from its registry, a running one is kept."""
     name = normalized(wanted.service.template.image)
-    answer = answers.get(name, {}) if needs_lookup(wanted, present) else {}
-    digest = nested_object(answer, "Descriptor").get("digest")
+    found = answer.found if answer and answer.found and needs_lookup(wanted, present) else {}
+    digest = nested_object(found, "Descriptor").get("digest")
     reference = f"{name}@{digest}" if digest and "@" not in name else name
-    if present and _has_same_name(wanted, present):
+    if present and has_same_name(wanted, present):
         running = present.template
         if not digest or normalized(running.image) == reference:
-            return Image(running.image, [platform.data for platform in running.platforms])
-    return Image(reference, _platforms(answer))
+            return Image(running.image, [platform.data for platform in running.platforms], answer)
+    return Image(reference, _platforms(found), answer)
 
 
-def _has_same_name(wanted: ServiceSpec, present: SwarmService) -> bool:
+def has_same_name(wanted: ServiceSpec, present: SwarmService) -> bool:
     name, running = normalized(wanted.service.template.image), present.template.image
     return name in (normalized(running), normalized(running.partition("@")[0]))
+
+
+def volumes_label(image: Image) -> str:
+    """Return the value of VOLUMES_LABEL; "" for a tag, which may be given to another image."""
+    digest = image.reference.partition("@")[2]
+    if not digest or image.contents is None:
+        return ""
+    return json.dumps({"digest": digest, "paths": image.contents.volumes})
+
+
+def declared_volumes(service: SwarmService) -> tuple[str, ...] | None:
+    """Return the volumes of a service's image; None unless its label is about that very image."""
+    record = json_records.parse(_DeclaredVolumes, service.labels.get(VOLUMES_LABEL))
+    is_current = record is not None and service.template.image.endswith(f"@{record.digest}")
+    return record.paths if record and is_current else None
 
 
 def _platforms(answer: JsonObject) -> list[JsonObject]:

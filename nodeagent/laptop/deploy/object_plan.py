@@ -42,7 +42,7 @@ class ObjectPlan:
     names: dict[FileId, str] = field(default_factory=dict)  # of the versions to use
     other_versions: list[FileId] = field(default_factory=list)  # to remove when they are unused
     refusals: list[Refusal] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
 
 def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirectory) -> ObjectPlan:
@@ -66,7 +66,7 @@ def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirecto
         labels = nested_object(entry, "Spec", "Labels")
         if labels.get(STACK_LABEL) == stack.name and VERSION_LABEL in labels:
             plan.other_versions += [file_id] if file_id not in wanted else []
-    plan.refusals += [*_refuse_volume_options(stack, seen), *_refuse_other_volumes(stack, seen)]
+    plan.refusals += _refuse_volume_options(stack, seen)
     return plan
 
 
@@ -115,7 +115,7 @@ def _plan_network(
         )
         plan.refusals.append(_refusal(network, message, advice))
     elif not _own_labels(network.spec).items() <= _own_labels(present).items():
-        plan.warnings.append(f"Warning: the existing network {network.name} keeps its labels.")
+        plan.notes.append(f"The network {network.name} keeps its labels, which affect no task.")
 
 
 def _own_labels(network: JsonObject) -> dict[str, str]:
@@ -212,15 +212,6 @@ def _differs(present: JsonObject, spec: JsonObject, digest: str) -> bool:
 # -- Volumes
 
 
-def _refuse_other_volumes(stack: StackSpecs, seen: Observation) -> Iterator[Refusal]:
-    """The same files must not give a running service another volume than they did in 0.5.0."""
-    present = [each for each in seen.swarm.services if each.stack == stack.name]
-    now = {mount.source for each in present for mount in each.template.mounts}
-    wanted = {mount.source for each in stack.services for mount in each.service.template.mounts}
-    for name in sorted(stack.former_volumes.keys() & (now - wanted)):
-        yield Refusal(stack.former_volumes[name], [f"The running stack has its data in {name}."])
-
-
 def _refuse_volume_options(stack: StackSpecs, seen: Observation) -> Iterator[Refusal]:
     """An Engine uses an existing volume as it is, whatever a service's mount says (moby#36167)."""
     reported = set()
@@ -228,7 +219,8 @@ def _refuse_volume_options(stack: StackSpecs, seen: Observation) -> Iterator[Ref
         for mount in service.service.template.mounts:
             if mount.source in reported or not _defines_options(service, mount, seen):
                 continue
-            if nodes := [name for name in seen.volumes if _differs_on(seen.volumes[name], mount)]:
+            listings = seen.listings.items()
+            if nodes := [name for name, each in listings if _differs_on(each.volumes, mount)]:
                 reported.add(mount.source)
                 message = (
                     f"its volume {mount.source} exists on {nodes[0]} with another `driver` or "

@@ -1,4 +1,4 @@
-"""The third stage of `deploy`: reads everything about the cluster that the plan depends on."""
+"""The fourth stage of `deploy`: reads everything about the cluster that the plan depends on."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from dataclasses import field
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy.directories import mounted_paths
+from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeVolumes
+from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import has_data, local_mounts
+from nodeagent.shared.volumes.mounts import anonymous_mounts, has_data, is_disposable, local_mounts
 
 
 @frozen_dataclass
@@ -22,9 +24,11 @@ class Observation:
     locations: Locations
     server: str  # the name of the manager that has answered
     engine: EngineFacts
-    volumes: NodeVolumes = field(default_factory=dict)  # of the nodes that were asked
+    listings: Mapping[str, NodeListings] = field(default_factory=dict)  # of the nodes it has asked
     unlisted: Sequence[SwarmNode] = ()  # not in machines.txt
+    images: Mapping[str, Image] = field(default_factory=dict)  # by the service's name
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # the user's, by registry
+    ssh_ports: Sequence[int] = ()  # of the nodes
 
     @property
     def swarm(self) -> SwarmListing:
@@ -36,25 +40,32 @@ def observe(
     swarm: SwarmListing,
     target: DeployTarget,
     keys: KvKeys,
+    chosen: Mapping[str, Image],
     logins: Mapping[str, str],
 ) -> Observation:
     """Return the observation, with a number of requests that does not depend on the services'."""
     services = _services(stack, swarm)
-    locations, volumes = Locations(swarm, keys, {}), NodeVolumes()
+    locations = Locations(swarm, keys, {})
+    listings: Mapping[str, NodeListings] = {}
+    paths = {path for each in stack.services for path, _ in mounted_paths(each.service)}
     if involves_data(stack, swarm):
         locations = target.read_records(locations)
-    if nodes := _nodes_to_ask(stack, locations):
-        locations, volumes = target.ask_nodes(locations, nodes)
-    lookups = {}
-    for each in stack.services:
-        if images.needs_lookup(each, swarm.by_name.get(each.name)):
-            image = images.normalized(each.service.template.image)
-            lookups[image] = logins.get(images.registry_of(image), "")
+    if nodes := swarm.nodes if paths else _nodes_to_ask(stack, locations, chosen):
+        volumes = {mount.source for each in stack.services for mount in local_mounts(each.service)}
+        locations, listings = target.ask_nodes(locations, nodes, paths | volumes)
     present = [service for service in services if service.id]
     network_ids = {network.network_id for service in present for network in service.networks}
-    engine = target.read_engine(lookups, sorted(network_ids))
-    unlisted = target.unlisted(swarm.nodes)
-    return Observation(locations, target.server.name, engine, volumes, unlisted, logins)
+    engine = target.read_engine(sorted(network_ids))
+    return Observation(
+        locations=locations,
+        server=target.server.name,
+        engine=engine,
+        listings=listings,
+        unlisted=target.unlisted(swarm.nodes),
+        images=chosen,
+        logins=logins,
+        ssh_ports=sorted({*engine.ssh_ports, *target.login_ports()}),
+    )
 
 
 def involves_data(stack: StackSpecs, swarm: SwarmListing) -> bool:
@@ -67,11 +78,29 @@ def _services(stack: StackSpecs, swarm: SwarmListing) -> list[SwarmService]:
     return [*(each.service for each in stack.services), *present]
 
 
-def _nodes_to_ask(stack: StackSpecs, locations: Locations) -> Sequence[SwarmNode]:
+def _nodes_to_ask(
+    stack: StackSpecs, locations: Locations, chosen: Mapping[str, Image]
+) -> Sequence[SwarmNode]:
     """Return the nodes that have the stack's volumes; all of them if that is not recorded."""
-    services = _services(stack, locations.swarm)
+    swarm = locations.swarm
+    services = _services(stack, swarm)
     if any(mount.driver_options for each in services for mount in each.template.mounts):
-        return locations.swarm.nodes
+        return swarm.nodes
     mounts = [mount for each in stack.services for mount in local_mounts(each.service)]
     homes = [locations.nodes_of(mount.data_name) for mount in mounts]
-    return [node for nodes in homes for node in nodes] if all(homes) else locations.swarm.nodes
+    if not all(homes):
+        return swarm.nodes
+    for service in services:
+        if service.id and _may_have_anonymous_data(service, chosen.get(service.name)):
+            homes.append(swarm.nodes_of(service))
+    return [node for nodes in homes for node in nodes]
+
+
+def _may_have_anonymous_data(present: SwarmService, image: Image | None) -> bool:
+    declared = images.declared_volumes(present)
+    is_same_digest = image and image.reference == present.template.image and "@" in image.reference
+    if declared is None and is_same_digest and image and image.contents:
+        declared = image.contents.volumes
+    if declared is None:
+        return not (present.is_job or is_disposable(present))
+    return bool(anonymous_mounts(present, declared))

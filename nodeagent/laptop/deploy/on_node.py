@@ -1,39 +1,52 @@
-"""Reads what `deploy` needs from the nodes, and sends its changes to a manager's Engine.
+"""Reads what `deploy` needs from a manager, and sends its changes to that manager's Engine.
 
 It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
 
 import base64
-import contextlib
 import hmac
 import json
-import os
-import threading
+import re
 import time
 import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh.remote_programs import ask_engine, ask_engine_or_none, read_text
+from nodeagent.machine.ssh.remote_programs import (
+    EngineRefusal,
+    ask_engine,
+    ask_engine_or_none,
+    in_threads,
+    output_of,
+    read_text,
+)
 
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
 RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
 _REGISTRY_TIMEOUT_S = 20
+_SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
+# The Engine has one status for most errors of a registry. These are Go's words for a failure of the
+# network, and the statuses of a server that is out of order; anything else is a refusal.
+_NO_ANSWER = re.compile(
+    r"dial (tcp|udp)|proxyconnect|connection (refused|reset)|[Tt]imeout|deadline exceeded|\bEOF\b"
+    r"|no such host|server misbehaving|(?i:status)\b.*\b5\d\d\b|\b5\d\d (Bad|Gate|Inter|Serv)"
+)
 
 
 def keyed_digest(key: str, content: bytes) -> str:
     return hmac.new(key.encode(), content, "sha256").hexdigest()[:12]
 
 
-def engine_facts(logins: "dict[str, str]", network_ids: "list[str]") -> "dict[str, Any]":
-    """Return the fields of `EngineFacts`. `logins` has each image to look up, with its login.
+def engine_facts(network_ids: "list[str]") -> "dict[str, Any]":
+    """Return the fields of `EngineFacts`.
 
     The key for digests is derived from the cluster key, which only servers have and no rotation
     changes.
     """
     # This runs as a script on a server, which cannot import our own JSON parser.
     secrets = json.loads(read_text(paths.SECRETS) or "{}")  # noqa: TID251
-    seed = secrets.get("cluster_key") or ask_engine("/swarm")["ID"]
+    swarm = ask_engine("/swarm")
+    seed = secrets.get("cluster_key") or swarm["ID"]
     key = hmac.new(seed.encode(), b"deploy", "sha256").hexdigest()
     files = {kind: ask_engine(f"/{kind}s") for kind in ("config", "secret")}
     for each in files["config"]:
@@ -46,29 +59,39 @@ def engine_facts(logins: "dict[str, str]", network_ids: "list[str]") -> "dict[st
     networks += filter(None, (ask_engine_or_none(f"/networks/{id_}") for id_ in unlisted))
     return {
         "key": key,
-        "api_version": ask_engine("/version")["ApiVersion"],
         "networks": networks,
         "files": files,
-        "images": _look_up_images(logins),
         "now": time.time(),
+        "ssh_ports": sorted(set(map(int, _SSH_PORT.findall(output_of("/usr/sbin/sshd", "-T"))))),
+        "consul_offset": int(read_text(paths.CONSUL_OFFSET_FILE).strip() or 0),
+        "subnet_size": swarm.get("SubnetSize") or 24,
     }
 
 
-def _look_up_images(logins: "dict[str, str]") -> "dict[str, Any]":
-    """Ask the registries, all at once. An image for which none answers is left out."""
-    found = {}
+def ask_registries(logins: "dict[str, str]") -> "dict[str, Any]":
+    """Return a `RegistryAnswer` for each image, which `logins` lists with its login."""
 
-    def look_up(image: str) -> None:
-        with contextlib.suppress(OSError):
-            found[image] = ask_engine(f"/distribution/{image}/json", None, logins[image])
+    def answer_for(image: str) -> "dict[str, Any]":
+        answer = _describe(image, logins[image])
+        if answer.get("is_refused") and logins[image]:
+            # ghcr.io refuses even a public image if it is sent an expired token.
+            public = _describe(image, "")
+            if "found" in public:
+                return {**public, "login_error": answer["error"]}
+        return answer
 
-    threads = [threading.Thread(target=look_up, args=(each,), daemon=True) for each in logins]
-    deadline = time.monotonic() + _REGISTRY_TIMEOUT_S
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(deadline - time.monotonic(), 0))
-    return dict(found)
+    answers = in_threads(answer_for, logins, _REGISTRY_TIMEOUT_S)
+    silence = {"error": f"no answer within {_REGISTRY_TIMEOUT_S} s"}
+    return {"answers": {image: answers.get(image, silence) for image in logins}}
+
+
+def _describe(image: str, login: str) -> "dict[str, Any]":
+    try:
+        return {"found": ask_engine(f"/distribution/{image}/json", None, login)}
+    except EngineRefusal as error:
+        return {"error": error.message, "is_refused": not _NO_ANSWER.search(error.message)}
+    except OSError as error:
+        return {"error": str(error)}
 
 
 def stored_releases(stack: str) -> "dict[str, Any]":
@@ -107,37 +130,3 @@ def _send_service(request: "dict[str, Any]") -> None:
             raise OSError("something else has changed it since the plan was made; deploy again")
         path = f"/services/{request['id']}/update?version={present['Version']['Index']}"
     ask_engine(path, request["spec"], request["login"])
-
-
-def volumes_and_containers() -> "dict[str, Any]":
-    """Return the input of `node_report.build_report`, and the mount table."""
-    volumes = ask_engine("/volumes")["Volumes"] or []
-    blocked, created = [], {}
-    for volume in volumes:
-        directory = volume.get("Mountpoint") or "/"
-        if volume["Driver"] == "local":
-            file = os.path.join(os.path.dirname(directory), paths.VOLUME_IDENTITY_NAME)
-            if os.path.exists(file):
-                created[volume["Name"]] = read_text(file)
-            if not os.path.exists(directory):
-                blocked.append(volume["Name"])
-    report = json.loads(read_text(paths.VOLUMES_REPORT) or "{}")  # noqa: TID251 - our own file
-    return {
-        "mounts": read_text(paths.MOUNT_TABLE),
-        "volumes": volumes,
-        "containers": [_container(each) for each in ask_engine("/containers/json?all=1")],
-        "blocked": blocked,
-        "created": created,
-        "restored": report.get("restored") or {},
-    }
-
-
-def _container(listed: "dict[str, Any]") -> "dict[str, Any]":
-    """Add the restart policy of a stopped container, which `always` starts again at boot."""
-    container = {key: listed.get(key) for key in ("Id", "Names", "State", "Labels", "Mounts")}
-    is_task = "com.docker.swarm.service.name" in (listed.get("Labels") or {})
-    if listed.get("State") == "exited" and listed.get("Mounts") and not is_task:
-        details = ask_engine_or_none(f"/containers/{listed['Id']}/json") or {}
-        policy = (details.get("HostConfig") or {}).get("RestartPolicy")
-        container["HostConfig"] = {"RestartPolicy": policy}
-    return container

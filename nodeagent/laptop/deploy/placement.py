@@ -1,64 +1,93 @@
-"""Decides on which node each volume of a stack is, so that its services can be pinned there.
+"""Decides where the services of a stack may run, so that each finds its files and shares them.
 
 A volume without a record gets one before its service is deployed: the node that has the volume, or
-a chosen node if it is new. This module has no side effects.
+a chosen node if it is new. Services that share a volume, a path or a socket are placed together.
+This module has no side effects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.deploy.directories import Directories, mounted_paths
+from nodeagent.laptop.deploy.images import Image
+from nodeagent.laptop.deploy.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups.backup_volumes import is_pinned, named_volumes
-from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
 from nodeagent.shared.volumes import pins
 from nodeagent.shared.volumes.judge import VolumeFacts
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import tasks_per_node
-from nodeagent.shared.volumes.problems import label_command
+from nodeagent.shared.volumes.mounts import (
+    classify,
+    classify_source,
+    is_concurrent,
+    is_disposable,
+    is_log,
+    tasks_per_node,
+    writes_to,
+)
+from nodeagent.shared.volumes.sharing import SharingGroup, node_places, sharing_groups
 
 Records = Mapping[str, SwarmNode]  # the labels to write, by the volume
 
 
-@frozen_dataclass
-class VolumeRefusal:
-    """Why a service cannot be deployed. A line of `advice` that is indented is a command."""
+@dataclass
+class Decisions:
+    """The result of placing a stack."""
 
-    service: SwarmService
-    message: str
-    advice: Sequence[str] = ()
+    records: dict[str, SwarmNode] = field(default_factory=dict)
+    constraints: dict[str, list[str]] = field(default_factory=dict)  # to add, by the service
+    nodes: dict[str, Sequence[SwarmNode]] = field(default_factory=dict)  # on which each may run
+    refusals: list[VolumeRefusal] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 @frozen_dataclass
 class Placement:
-    """Places the volumes of one stack file."""
+    """Places the services of one stack file."""
 
     services: Sequence[SwarmService]
     facts: Mapping[str, VolumeFacts]
     locations: Locations
-    directory: ClusterDirectory
+    directories: Directories
+    images: Mapping[str, Image]
     unlisted: Collection[SwarmNode]  # not in machines.txt, so an autoscaler may destroy them
+    advice: VolumeAdvice
 
-    def decide(self) -> tuple[Records, list[VolumeRefusal]]:
-        records: dict[str, SwarmNode] = {}
-        refusals = []
-        pending = [service for service in self.services if self.pinned_volumes(service)]
-        while pending:
-            # A new volume follows the existing ones that share a service with it.
-            service = max(pending, key=lambda each: self._has_home(each, records))
-            pending.remove(service)
-            decision = self._place(service, records)
-            if isinstance(decision, VolumeRefusal):
-                refusals.append(decision)
-            else:
-                records |= decision
-        return records, refusals
+    def decide(self, carried: Records) -> Decisions:
+        """`carried` are the volumes that receive the files of an anonymous one, on its node."""
+        decided = Decisions(records=dict(carried))
+        for group in self._groups(self._binds_together):
+            refusal = self._place(group, decided)
+            if refusal and self._is_already_split(group):
+                decided.warnings.append(self.advice.split_group(group))
+                parts = self._groups(self._is_pinned_mount, group.services)
+                refusal = next(filter(None, [self._place(each, decided) for each in parts]), None)
+            if refusal:
+                decided.refusals.append(refusal)
+        return decided
 
-    def pinned_volumes(self, service: SwarmService) -> list[str]:
-        """Return the volumes to which a service is pinned, because they have one live copy."""
+    # -- Which volumes have one live copy
+
+    @cached_property
+    def pinned(self) -> dict[str, list[str]]:
+        """The volumes to which each service is pinned, because they have one live copy."""
+        pinned = {each.name: self._pinned_volumes(each) for each in self.services}
+        single = {volume for volumes in pinned.values() for volume in volumes}
+        for service in (each for each in self.services if each.is_global):
+            volumes = [self.facts[name] for name in named_volumes(service, self.locations.shared)]
+            pinned[service.name] = [
+                each.name for each in volumes if self._follows(service, each, single)
+            ]
+        return pinned
+
+    def _pinned_volumes(self, service: SwarmService) -> list[str]:
         if service.is_global:
             return []
         volumes = named_volumes(service, self.locations.shared)
@@ -66,53 +95,174 @@ class Placement:
             return volumes
         return [each for each in volumes if self._has_one_copy(self.facts[each], service)]
 
+    def _follows(self, service: SwarmService, volume: VolumeFacts, single: Collection[str]) -> bool:
+        """Whether a global service runs only beside the others that use a volume."""
+        if writes_to(service, volume.name) and self.locations.is_per_node(volume.name):
+            return False  # each node's copy already has data of its own
+        is_of_others = volume.location and any(not each.is_global for each in volume.users)
+        return volume.name in single or bool(is_of_others) or is_pinned(service)
+
     def _has_one_copy(self, volume: VolumeFacts, service: SwarmService) -> bool:
-        """Decide for a service with several replicas, or none. New replicas each get a copy."""
-        users = [each for each in self.services if volume.name in named_volumes(each)]
-        if any(each.replicas == 1 and not each.is_global for each in users):
+        """Decide for a service with several replicas, or none."""
+        users = self._replicated_users[volume.name]
+        if any(each.replicas == 1 for each in users):
             return True
-        is_spread = service.replicas > 1 and tasks_per_node(service) > 0
+        is_spread = _is_spread(service)
         if self.locations.is_per_node(volume.name):
             return volume.location is not None and not is_spread and bool(volume.users)
         if volume.status == "unrecorded":
             return service.replicas == 0 or (len(volume.homes) == 1 and not is_spread)
-        return service.replicas == 0 or volume.status != "new" or bool(volume.homes)
+        # Only a limit of tasks for each node asks for a new copy on each.
+        wants_copies = is_spread and not is_concurrent(service) and len(users) == 1
+        return not wants_copies or volume.status != "new" or bool(volume.homes)
 
-    # -- One service
+    @cached_property
+    def _replicated_users(self) -> dict[str, list[SwarmService]]:
+        users: dict[str, list[SwarmService]] = {}
+        for service in (each for each in self.services if not each.is_global):
+            for name in named_volumes(service, self.locations.shared):
+                users.setdefault(name, []).append(service)
+        return users
 
-    def _place(self, service: SwarmService, decided: Records) -> Records | VolumeRefusal:
-        """Return the records that a service's volumes still need, given those of other services."""
-        volumes = [self.facts[name] for name in self.pinned_volumes(service)]
-        if any(volume.status == "lost" for volume in volumes):
-            return {}  # it stays pending, and `diagnose` prints the command that restores it
-        nodes = _allowed([service], self.locations.swarm.nodes)
-        is_placed = False
+    # -- Which services belong together
+
+    def _groups(
+        self, connects: Callable[[SwarmService, Mount], bool], services: Sequence[SwarmService] = ()
+    ) -> list[SharingGroup]:
+        """Return the groups of services that the selected mounts connect."""
+        by_name = {each.name: each for each in services or self.services}
+        reduced = []
+        for name, service in by_name.items():
+            mounts = [each.data for each in service.template.mounts if connects(service, each)]
+            container = {**service.template.container, "Mounts": mounts}
+            spec = {"Name": name, "Labels": service.labels}
+            spec["TaskTemplate"] = {"ContainerSpec": container}
+            reduced.append(SwarmService.with_spec(spec))
+        return [
+            SharingGroup([by_name[each.name] for each in group.services], group.sources)
+            for group in sharing_groups(reduced, self.locations.shared)
+        ]
+
+    def _is_pinned_mount(self, service: SwarmService, mount: Mount) -> bool:
+        """If several nodes have its label, the owner wants a copy on each."""
+        name = mount.data_name
+        return name in self.pinned[service.name] and len(self.locations.nodes_of(name)) <= 1
+
+    def _binds_together(self, service: SwarmService, mount: Mount) -> bool:
+        if classify(service, mount, self.locations.shared) == "data":
+            return self._is_pinned_mount(service, mount)
+        # A global service has a task beside every other, so it only has to follow their data.
+        return not service.is_global or mount.data_name in self._pinned_by_any
+
+    @cached_property
+    def _pinned_by_any(self) -> set[str]:
+        return {volume for volumes in self.pinned.values() for volume in volumes}
+
+    def _is_already_split(self, group: SharingGroup) -> bool:
+        """Whether a group's services all run with these mounts, and have data on several nodes."""
+        swarm = self.locations.swarm
+        homes: set[str] = set()
+        for service in group.services:
+            present = swarm.by_name.get(service.name)
+            sources = {mount.source for mount in present.template.mounts} if present else None
+            if sources is None or any(m.source not in sources for m in service.template.mounts):
+                return False
+            for name in self.pinned[service.name]:
+                homes.update(node.id for node in self.facts[name].homes)
+        return len(homes) > 1 and len(self._groups(self._is_pinned_mount, group.services)) > 1
+
+    def _shared_by_replicas(self, service: SwarmService) -> list[str]:
+        """Return the sockets and files in memory through which a service's replicas may talk."""
+        if service.replicas <= 1 or _is_spread(service) or is_disposable(service):
+            return []
+        shared = self.locations.shared
+        return [
+            place
+            for place, mount in node_places(service, shared)
+            if classify_source(mount, shared) == "disposable"
+            and not (mount.is_read_only or is_log(place))
+        ]
+
+    # -- One group
+
+    def _place(self, group: SharingGroup, decided: Decisions) -> VolumeRefusal | None:
+        """Add a group's records and constraints to the decisions, unless it is refused."""
+        members = group.services
+        names = dict.fromkeys(name for each in members for name in self.pinned[each.name])
+        volumes = [self.facts[name] for name in names or self._read_from_others(members)]
+        sources = group.sources or self._shared_by_replicas(members[0])
+        if volumes:
+            return self._place_with_data(group, volumes, decided)
+        if sources:
+            return self._place_together(members, sources, decided)
+        return self._place_anywhere(members[0], decided)
+
+    def _read_from_others(self, members: Sequence[SwarmService]) -> list[str]:
+        """Return a path that these services only read, and that another stack is pinned to."""
+        mounts = [mount for each in members for _, mount in mounted_paths(each)]
+        volumes = [self.facts.get(mount.data_name) for mount in mounts if mount.is_read_only]
+        return [each.name for each in volumes if each and each.users and each.location][:1]
+
+    def _place_with_data(
+        self, group: SharingGroup, volumes: Sequence[VolumeFacts], decided: Decisions
+    ) -> VolumeRefusal | None:
+        members = group.services
+        # With a lost volume they stay pending, and `diagnose` prints the command that restores it.
+        is_lost = any(volume.status == "lost" for volume in volumes)
+        nodes = [] if is_lost else self._nodes_for(members, volumes, decided.records)
+        if isinstance(nodes, VolumeRefusal):
+            return nodes
+        unrecorded = [each for each in volumes if each.status in ("new", "unrecorded", "per-node")]
+        if nodes and unrecorded:
+            nodes = [min(nodes, key=lambda each: self._preference(each, decided.records))]
+        if nodes and (refusal := self._too_few_nodes(members, volumes, nodes)):
+            return refusal
+        decided.records |= {each.name: nodes[0] for each in unrecorded if nodes}
+        anchor = next((each for each in volumes if each.name in group.sources), volumes[0])
+        for service in members:
+            own = self.pinned[service.name] or [anchor.name]
+            decided.constraints[service.name] = list(map(location_constraint, own))
+            decided.nodes[service.name] = nodes
+        return None
+
+    def _nodes_for(
+        self, members: Sequence[SwarmService], volumes: Sequence[VolumeFacts], records: Records
+    ) -> list[SwarmNode] | VolumeRefusal:
+        """Return the nodes that have a group's volumes, or on which they can be created."""
+        nodes, is_placed = _allowed(members, self.locations.swarm.nodes), False
         for volume in volumes:
-            homes = _homes(volume, decided)
+            homes = [records[volume.name]] if volume.name in records else volume.homes
             possible = [node for node in nodes if node in homes]
-            if not possible and volume.status == "new" and volume.name not in decided:
+            user = max(members, key=lambda each: volume.name in self.pinned[each.name])
+            if not possible and volume.status == "new" and volume.name not in records:
                 continue
             if not possible:
-                return self._on_other_node(service, volume, homes, nodes)
-            if volume.name not in decided and self._is_ambiguous(volume, possible):
-                return self._ambiguous(service, volume)
+                targets = list(filter(_is_available, nodes))
+                return self.advice.on_other_node(user, members, volume, homes, targets)
+            if volume.name not in records and self._is_ambiguous(volume, possible):
+                return self.advice.ambiguous(user, volume)
             nodes, is_placed = possible, True
-        if not is_placed:
-            users = self._sharing_with(service)
-            nodes = list(filter(_is_available, _allowed(users, nodes)))
-            if not nodes:
-                names = " and ".join(each.name for each in users)
-                message = f"no ready, active node meets the constraints of {names}"
-                return VolumeRefusal(service, f"{message}, and one is needed for {volumes[0].name}")
-        node = min(nodes, key=lambda each: self._preference(each, decided))
-        unrecorded = [each for each in volumes if each.status in ("new", "unrecorded", "per-node")]
-        homes = [node] if unrecorded else nodes
-        if 0 < tasks_per_node(service) * len(homes) < service.replicas:
-            return self._too_few_copies(service, volumes, homes)
-        return {each.name: node for each in unrecorded if each.name not in decided}
+        if is_placed:
+            return self._usable(members, nodes)
+        return self._nodes_for_new(members, volumes, nodes)
 
-    def _has_home(self, service: SwarmService, decided: Records) -> bool:
-        return any(_homes(self.facts[name], decided) for name in self.pinned_volumes(service))
+    def _nodes_for_new(
+        self,
+        members: Sequence[SwarmService],
+        volumes: Sequence[VolumeFacts],
+        allowed: Sequence[SwarmNode],
+    ) -> list[SwarmNode] | VolumeRefusal:
+        nodes = list(filter(_is_available, allowed))
+        for volume in (each for each in volumes if each.name in self.directories.paths):
+            path = self.directories.paths[volume.name]
+            unasked = [node for node in allowed if self.directories.state(node, path) is None]
+            nodes = [node for node in nodes if node not in unasked]
+            if silent := [node for node in unasked if node not in self.unlisted]:
+                return self.advice.unknown_files(members[0], volume, silent[0], nodes)
+        if not nodes:
+            own_nodes = [_allowed([each], self.locations.swarm.nodes) for each in members]
+            return self.advice.no_node(members, volumes[0].name, own_nodes)
+        return self._usable(members, nodes)
 
     def _is_ambiguous(self, volume: VolumeFacts, possible: Sequence[SwarmNode]) -> bool:
         """Constraints may select one of several copies, unless a task has used another one."""
@@ -121,14 +271,80 @@ class Placement:
         is_in_use = bool(self.locations.candidates(volume.name))
         return len(volume.homes if is_in_use else possible) > 1
 
-    def _sharing_with(self, service: SwarmService) -> list[SwarmService]:
-        """Return the services that have to run on the same node, including this one."""
-        group = [service]
-        for member in group:
-            own = set(self.pinned_volumes(member))
-            others = [each for each in self.services if each not in group]
-            group += [each for each in others if own.intersection(self.pinned_volumes(each))]
-        return group
+    def _too_few_nodes(
+        self,
+        members: Sequence[SwarmService],
+        volumes: Sequence[VolumeFacts],
+        nodes: Sequence[SwarmNode],
+    ) -> VolumeRefusal | None:
+        for service in members:
+            if 0 < tasks_per_node(service) * len(nodes) < service.replicas:
+                allowed = _allowed([service], self.locations.swarm.nodes)
+                others = [each for each in allowed if _is_available(each) and each not in nodes]
+                return self.advice.too_few_copies(service, volumes, nodes, others)
+        return None
+
+    def _place_together(
+        self, members: Sequence[SwarmService], sources: Sequence[str], decided: Decisions
+    ) -> VolumeRefusal | None:
+        """Choose a node for services without data. If it fails, a deployment chooses another."""
+        swarm = self.locations.swarm
+        allowed = list(filter(_is_available, _allowed(members, swarm.nodes)))
+        if not allowed:
+            return self.advice.no_node(members, sources[0], ())
+        nodes = self._usable(members, allowed)
+        if isinstance(nodes, VolumeRefusal):
+            return nodes
+        present = [swarm.by_name[each.name] for each in members if each.name in swarm.by_name]
+        used = [task.node_id for each in present for task in swarm.assigned_tasks(each)]
+        node = min(nodes, key=lambda n: (-used.count(n.id), self._preference(n, decided.records)))
+        for service in filter(_is_spread, members):
+            if tasks_per_node(service) < service.replicas:
+                return self.advice.cannot_share(service, sources[0])
+        constraint = f"node.hostname=={node.hostname}"
+        for service in members:
+            is_needed = _allowed([service], swarm.nodes) != [node]
+            decided.constraints[service.name] = [constraint] * is_needed
+            decided.nodes[service.name] = [node]
+        if any(self._adds(each, decided) for each in members):
+            decided.notes.append(self.advice.together(members, sources[0], node))
+        return None
+
+    def _place_anywhere(self, service: SwarmService, decided: Decisions) -> VolumeRefusal | None:
+        """Keep a service away from the nodes that lack a path which it reads."""
+        allowed = _allowed([service], self.locations.swarm.nodes)
+        nodes = self._usable([service], allowed) if allowed else []
+        if isinstance(nodes, VolumeRefusal):
+            return nodes
+        paths = {node.hostname: self.directories.missing_path(service, node) for node in allowed}
+        lacking = {hostname: path for hostname, path in paths.items() if path}
+        decided.constraints[service.name] = [f"node.hostname!={each}" for each in sorted(lacking)]
+        decided.nodes[service.name] = nodes
+        if self._adds(service, decided):
+            decided.notes.append(self.advice.kept_away(service, lacking))
+        return None
+
+    def _usable(
+        self, members: Sequence[SwarmService], nodes: Sequence[SwarmNode]
+    ) -> list[SwarmNode] | VolumeRefusal:
+        """Return those of the nodes that have the paths and the images which cannot be pulled."""
+        usable = list(nodes)
+        for service in members:
+            paths = [self.directories.missing_path(service, node) for node in usable]
+            if all(paths):
+                return self.advice.missing_path(service, paths[0], usable)
+            usable = [node for node, path in zip(usable, paths, strict=True) if not path]
+            lacking = self.images[service.name].lacking if service.name in self.images else ()
+            if all(node.name in lacking for node in usable):
+                return self.advice.missing_image(service, usable)
+            usable = [node for node in usable if node.name not in lacking]
+        return usable
+
+    def _adds(self, service: SwarmService, decided: Decisions) -> bool:
+        """Whether a service gets a constraint that it does not have yet."""
+        present = self.locations.swarm.by_name.get(service.name)
+        own = present.template.constraints if present else ()
+        return not all(pins.is_among(each, own) for each in decided.constraints[service.name])
 
     def _preference(self, node: SwarmNode, decided: Records) -> tuple[bool, int, bool, str]:
         """Spread the volumes, and keep the load off the servers if possible."""
@@ -136,62 +352,9 @@ class Placement:
         count += list(decided.values()).count(node)
         return node in self.unlisted, count, node.role != "worker", node.name
 
-    # -- Refusals
 
-    def _on_other_node(
-        self,
-        service: SwarmService,
-        volume: VolumeFacts,
-        homes: Sequence[SwarmNode],
-        allowed: Sequence[SwarmNode],
-    ) -> VolumeRefusal:
-        if not homes:  # a restore has yet to choose its node
-            return VolumeRefusal(service, f"its volume {volume.name} is not on any node yet")
-        unmet = " and ".join(each.text for each in pins.unmet_constraints(service, homes[0]))
-        reason = f"which the constraint {unmet} excludes" if unmet else "but not its other volumes"
-        advice = ["Remove that constraint, because deploy pins the service."] if unmet else []
-        targets = list(filter(_is_available, allowed))
-        if targets and volume.location:
-            subject = volume.users[0].name if volume.users else f"volume/{volume.name}"
-            advice.append(f"{'Or move' if advice else 'Move'} the volume first:")
-            advice.append(f"  {self.directory.command('move', subject, targets[0].name)}")
-        return VolumeRefusal(
-            service, f"its volume {volume.name} is on {homes[0].name}, {reason}", advice
-        )
-
-    def _ambiguous(self, service: SwarmService, volume: VolumeFacts) -> VolumeRefusal:
-        names = " and ".join(sorted(node.name for node in volume.homes))
-        advice = []
-        for node in volume.homes[: pins.MAX_CHOICES]:
-            advice += [f"If it is on {node.name}:", self._label_command([volume], node)]
-        message = f"{names} each have a copy of {volume.name}"
-        return VolumeRefusal(
-            service, f"{message}, and it is not known which is the live one", advice
-        )
-
-    def _too_few_copies(
-        self, service: SwarmService, volumes: Sequence[VolumeFacts], homes: Sequence[SwarmNode]
-    ) -> VolumeRefusal:
-        limit, names = tasks_per_node(service), " and ".join(node.name for node in homes)
-        others = _allowed([service], self.locations.swarm.nodes)
-        others = [each for each in others if _is_available(each) and each not in homes]
-        missing = -(-service.replicas // limit) - len(homes)
-        advice = [f"Write `replicas: {limit * len(homes)}`."]
-        if len(others) >= missing:
-            advice.append("Or give the other replicas their own copies, which start empty:")
-            advice += [self._label_command(volumes, node) for node in (*homes, *others[:missing])]
-        message = f"its volume {volumes[0].name} is only on {names}"
-        return VolumeRefusal(
-            service, f"{message}, so not all {service.replicas} replicas can run", advice
-        )
-
-    def _label_command(self, volumes: Sequence[VolumeFacts], node: SwarmNode) -> str:
-        command = label_command("add", [volume.name for volume in volumes], node)
-        return f"  {self.directory.command('ssh')} -- {command}"
-
-
-def _homes(volume: VolumeFacts, decided: Records) -> Sequence[SwarmNode]:
-    return [decided[volume.name]] if volume.name in decided else volume.homes
+def _is_spread(service: SwarmService) -> bool:
+    return service.replicas > 1 and tasks_per_node(service) > 0
 
 
 def _allowed(services: Sequence[SwarmService], nodes: Sequence[SwarmNode]) -> list[SwarmNode]:

@@ -1,4 +1,4 @@
-"""The fourth stage of `deploy`: compares a stack's specs with the cluster, without side effects."""
+"""The fifth stage of `deploy`: compares a stack's specs with the cluster, without side effects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from itertools import product
 
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import safe_line
 from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy.cluster_limits import refuse_limits
 from nodeagent.laptop.deploy.object_plan import ObjectPlan, plan_objects
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.refusal import Refusal, refusal_error
@@ -45,11 +47,11 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     changes = {
         each.name: plan_service(each, seen, volumes, objects.names) for each in stack.services
     }
-    refusals += objects.refusals
+    refusals += [*objects.refusals, *refuse_limits(stack, seen, volumes.nodes)]
     for change in changes.values():
         refusals += _refuse_service(change, planner)
         refusals += _refuse_ports(change, volumes, planner)
-    refusals += _refuse_modes(changes.values(), planner)
+    refusals += _refuse_modes(changes.values(), volumes, planner)
     holders = {
         name: [
             other.name for other, _ in _port_holders(change, seen.swarm) if other.name in changes
@@ -65,15 +67,18 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
         raise refusal_error(stack.name, refusals)
     services = [changes[name] for name in order]
     left_over = [each for each in planner.left_over if each not in volumes.removed]
-    warnings = [*_warn_of_services(services, seen), *objects.warnings]
+    warnings = [*_warn_of_services(services, seen), *objects.notes]
     return Plan(stack, seen, volumes, objects, services, left_over, holders, warnings)
 
 
 def volume_refusals(stack: StackSpecs, volumes: VolumePlan) -> list[Refusal]:
-    return [
-        Refusal(stack.by_name[each.service.name].problem(each.message), each.advice)
-        for each in volumes.refusals
-    ]
+    refusals = []
+    for each in volumes.refusals:
+        wanted = stack.by_name.get(each.service.name)  # otherwise it is no longer in the file
+        place = (wanted or stack.services[0]).place
+        subject = f"service {wanted.key if wanted else each.service.name}"
+        refusals.append(Refusal(place.problem(subject, each.message), each.advice))
+    return refusals
 
 
 def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[Refusal]:
@@ -82,14 +87,11 @@ def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[R
         owner = f"belongs to the stack {present.stack}" if present.stack else "is in no stack"
         message = f"a service with the name {change.name} exists, and {owner}"
         yield Refusal(wanted.problem(message), ["Rename this service, or the stack with --name."])
-    if engine := change.unsupported.get("subpath"):
-        message = f"`subpath` needs Docker {engine}; this one would mount the whole volume"
-        yield Refusal(
-            wanted.problem(message), ["Remove `subpath`, or upgrade Docker on the nodes."]
-        )
 
 
-def _refuse_modes(changes: Collection[ServiceChange], planner: VolumePlanner) -> Iterator[Refusal]:
+def _refuse_modes(
+    changes: Collection[ServiceChange], volumes: VolumePlan, planner: VolumePlanner
+) -> Iterator[Refusal]:
     """The advice comes once, since a deployment is refused until all of them are removed."""
     problems = {}
     for change in changes:
@@ -108,24 +110,31 @@ def _refuse_modes(changes: Collection[ServiceChange], planner: VolumePlanner) ->
         f"  {planner.directory.command('ssh')} -- docker service rm {' '.join(problems)}",
         f"  {shlex.join(planner.command)}",
     ]
+    if any(each.volume.service in problems for each in volumes.carries):
+        advice = ["First deploy it with its present mode, which keeps its anonymous volumes."]
     yield from map(Refusal, others)
     yield Refusal(last, advice)
 
 
 def _warn_of_services(changes: Sequence[ServiceChange], seen: Observation) -> Iterator[str]:
-    unresolved = []
+    unresolved, refused_logins = [], {}
     for change in changes:
-        for key, engine in change.unsupported.items():
-            yield f"Warning: {change.name}: {key} has no effect, because it needs Docker {engine}."
         if change.keeps_old_login:
             yield f"{change.name} keeps its registry login, since a new one would restart it."
-        image = images.normalized(change.wanted.service.template.image)
-        if images.needs_lookup(change.wanted, change.present) and image not in seen.engine.images:
-            unresolved.append(image)
+        name = images.normalized(change.wanted.service.template.image)
+        answer, registry = seen.images[change.name].answer, images.registry_of(name)
+        if answer is None:
+            continue
+        if answer.found is None and images.needs_lookup(change.wanted, change.present):
+            unresolved.append(name)
+        elif answer.login_error or (answer.is_refused and registry in seen.logins):
+            refused_logins[registry] = answer.login_error or answer.error
+    for registry, words in refused_logins.items():
+        yield f"Warning: {registry} refuses your login, which is not used: {safe_line(words)}"
     if unresolved:
         yield (
             f"Warning: no registry gave a digest for {', '.join(dict.fromkeys(unresolved))}. "
-            "A service that runs such an image keeps it; otherwise each node looks for it."
+            "A service that runs such an image keeps it; otherwise it gets its node's copy."
         )
 
 

@@ -72,7 +72,6 @@ def plan_json(plan: Plan) -> JsonObject:
 
 def _notes(plan: Plan) -> Iterator[str]:
     yield from plan.stack.notes
-    yield from (f"Warning: {problem}." for problem in plan.stack.warnings)
     yield from plan.warnings
     locations = plan.seen.locations
     for node in locations.swarm.nodes if plan.volumes.new_volumes else ():

@@ -18,6 +18,7 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy import fields
+from nodeagent.laptop.deploy.images import VOLUMES_LABEL
 from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.on_node import RELEASE_LABEL
@@ -210,7 +211,7 @@ def running_content(stack: str, seen: Observation) -> Content:
             each for each in holds.other_constraints(service) if LOCATION_PREFIX not in each
         ]
         spec = with_network_names(with_constraints(service, constraints), seen)
-        ours = (PARTNERS_LABEL, LOGIN_LABEL)
+        ours = (PARTNERS_LABEL, LOGIN_LABEL, VOLUMES_LABEL)
         labels = {key: value for key, value in service.labels.items() if key not in ours}
         services[service.name] = StoredService({**spec, "Labels": labels})
     return Content(services)

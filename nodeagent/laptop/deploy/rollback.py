@@ -18,7 +18,6 @@ from nodeagent.laptop.deploy.releases import UNFINISHED, History, Release
 from nodeagent.laptop.deploy.specs import FileSpec, NetworkSpec, ServiceSpec, StackSpecs
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_volumes import named_volumes
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -83,26 +82,16 @@ def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
     notes = [f"This returns stack {stack} to release {release.number} of {_time(release)}."]
     if jobs:
         notes.append(f"Jobs are not run again, and not undone: {', '.join(sorted(jobs))}.")
-    notes += _describe_other_volumes([each.service for each in services], stack, swarm)
     inactive = [*jobs, *content.others]
     return StackSpecs(stack, services, networks, files, inactive_services=inactive, notes=notes)
 
 
-def _describe_other_volumes(
-    services: list[SwarmService], stack: str, swarm: SwarmListing
-) -> Iterator[str]:
-    present = [each for each in swarm.services if each.stack == stack]
-    used_now = {name for each in present for name in named_volumes(each)}
-    used_then = {name for each in services for name in named_volumes(each)}
-    for name in sorted(used_then - used_now):
-        yield f"Warning: that release uses the volume {name}, with the data that it last had."
-    for name in sorted(used_now - used_then):
-        yield f"Warning: that release does not use the volume {name}, which keeps its data."
-
-
-def refuse_empty_volumes(plan: Plan, directory: ClusterDirectory) -> Iterator[Refusal]:
+def refuse_empty_volumes(
+    release: Release, plan: Plan, directory: ClusterDirectory
+) -> Iterator[Refusal]:
     """A deployment creates a missing volume, but an earlier release had data in it."""
-    for volume in plan.volumes.new_volumes:
+    used = {name for each in release.content.swarm_services for name in named_volumes(each)}
+    for volume in (name for name in plan.volumes.new_volumes if name in used):
         user = next(each for each in plan.stack.services if volume in named_volumes(each.service))
         advice = [
             "To restore its last backup first:",

@@ -7,13 +7,12 @@ campaign `deploy` compares that with real Engines. This module has no side effec
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
-from typing import Any, Literal
+from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop.deploy import fields, images, on_node
 from nodeagent.laptop.deploy.fields import Difference
 from nodeagent.laptop.deploy.object_plan import FileId
@@ -30,21 +29,6 @@ from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 #: The digest of the registry login, which the Engine does not return. If it was replaced without a
 #: restart, `@` and the time follow.
 LOGIN_LABEL = "nodeagent.registry-login"
-#: An older Engine drops these fields of a container's spec without a word: the path, the key in the
-#: file, and the first API version and Engine that have it (moby's API changelog).
-_NEWER_FIELDS = (
-    ("Healthcheck.StartInterval", "healthcheck.start_interval", "1.44", 25),
-    ("Privileges.NoNewPrivileges", "security_opt", "1.44", 25),
-    ("Privileges.Seccomp", "security_opt", "1.44", 25),
-    ("Privileges.AppArmor", "security_opt", "1.44", 25),
-    ("Mounts.BindOptions.NonRecursive", "bind.recursive", "1.44", 25),
-    ("Mounts.BindOptions.CreateMountpoint", "bind.create_host_path", "1.44", 25),
-    ("Mounts.BindOptions.ReadOnlyNonRecursive", "bind.recursive", "1.44", 25),
-    ("Mounts.BindOptions.ReadOnlyForceRecursive", "bind.recursive", "1.44", 25),
-    ("Mounts.VolumeOptions.Subpath", "subpath", "1.45", 26),
-    ("Mounts.TmpfsOptions.Options", "the options of tmpfs", "1.46", 27),
-    ("OomScoreAdj", "oom_score_adj", "1.46", 27),
-)
 _MODES = {
     "Replicated": "replicated",
     "Global": "global",
@@ -71,7 +55,6 @@ class ServiceChange:
     )  # even by a service that is scaled down
     reason: str = ""  # for sending it, or for leaving it alone, if no difference shows that
     login: str = field(default="", repr=False)  # to send; "" keeps the present one
-    unsupported: Mapping[str, int] = field(default_factory=dict)  # keys, with the Engine they need
     keeps_old_login: bool = False
 
     @property
@@ -93,11 +76,10 @@ def plan_service(
 ) -> ServiceChange:
     present = seen.swarm.by_name.get(wanted.name)
     spec = copy.deepcopy(wanted.spec)
-    _set_image(spec, images.choose(wanted, present, seen.engine.images))
+    _set_image(spec, seen.images[wanted.name])
     _name_versions(spec, names)
     _add_pins(spec, volumes.additions[wanted.name])
-    unsupported = dict(_drop_newer_fields(spec, seen.engine.api_version))
-    change = ServiceChange(wanted, "create", spec, present, unsupported=unsupported)
+    change = ServiceChange(wanted, "create", spec, present)
     if present:
         is_stopped = any(each.name == wanted.name for each in volumes.stopped)
         change = _compare(change, present, seen, volumes.records, is_stopped=is_stopped)
@@ -130,6 +112,8 @@ def _set_image(spec: JsonObject, image: images.Image) -> None:
     _section(spec, "TaskTemplate", "ContainerSpec")["Image"] = image.reference
     if image.platforms:
         _section(spec, "TaskTemplate", "Placement")["Platforms"] = list(image.platforms)
+    if label := images.volumes_label(image):
+        _section(spec, "Labels")[images.VOLUMES_LABEL] = label
 
 
 def _name_versions(spec: JsonObject, names: Mapping[FileId, str]) -> None:
@@ -148,20 +132,6 @@ def _add_pins(spec: JsonObject, additions: Additions) -> None:
         placement["MaxReplicas"] = 1
     if additions.partners:
         _section(spec, "Labels")[PARTNERS_LABEL] = ",".join(additions.partners)
-
-
-def _drop_newer_fields(spec: JsonObject, api_version: str) -> Iterator[tuple[str, int]]:
-    for path, key, first_version, engine in _NEWER_FIELDS:
-        if version_numbers(api_version) >= version_numbers(first_version):
-            continue
-        *parents, last = path.split(".")
-        holders: list[Any] = [_section(spec, "TaskTemplate", "ContainerSpec")]
-        for parent in parents:
-            found = [each[parent] for each in holders if each.get(parent)]
-            holders = found[0] if parent == "Mounts" and found else found
-        for holder in holders:
-            if holder.pop(last, None):
-                yield key, engine
 
 
 # -- Comparing
@@ -215,7 +185,9 @@ def _forced(
 
 def _differences(present: JsonObject, wanted: JsonObject) -> list[Difference]:
     found = fields.differences(present, wanted)
-    hidden = {LOGIN_LABEL, IMAGE_LABEL if any(each.name == "image" for each in found) else ""}
+    hidden = {LOGIN_LABEL, images.VOLUMES_LABEL}
+    if any(each.name == "image" for each in found):
+        hidden.add(IMAGE_LABEL)
     return [each for each in found if each.name.removeprefix("deploy.labels ") not in hidden]
 
 
@@ -329,8 +301,8 @@ def _reason_to_force(task: SwarmTask, change: ServiceChange, present: SwarmServi
 def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
     """Send the user's login if the service has another one, unless that alone would restart it."""
     present, registry = change.present, images.registry_of(change.service.template.image)
-    login = seen.logins.get(registry, "")
-    digest = on_node.keyed_digest(seen.engine.key, login.encode()) if login else ""
+    login = _usable_login(change, seen)
+    digest = _digest_of(login, seen)
     if present is None or change.action == "replace":
         return _labelled(replace(change, login=login), digest)
     if registry != images.registry_of(present.template.image):
@@ -345,6 +317,27 @@ def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
     found = [*change.differences, Difference("registry login", "service", "changed")]
     change = replace(change, action="update", differences=found, login=login)
     return _labelled(change, f"{digest}@{seen.engine.now:.0f}" if change.kept else digest)
+
+
+def _usable_login(change: ServiceChange, seen: Observation) -> str:
+    """Return the login to store; "" if the service is better off with the one that it has."""
+    image, present = seen.images[change.name], change.present
+    registry = images.registry_of(image.reference)
+    login, answer = seen.logins.get(registry, ""), image.answer
+    if answer is None or answer.accepts_login:
+        return login
+    is_first = present is None or images.registry_of(present.template.image) != registry
+    if answer.found is None:  # if its registry does not answer, a first login replaces nothing
+        return login if is_first and not answer.is_refused else ""
+    if present is None:
+        return ""
+    # The image is public, but a node would be refused if it sent an expired login.
+    is_stored = str(present.labels.get(LOGIN_LABEL)).startswith(_digest_of(login, seen))
+    return NO_LOGIN if is_stored or present.template.image != image.reference else ""
+
+
+def _digest_of(login: str, seen: Observation) -> str:
+    return on_node.keyed_digest(seen.engine.key, login.encode()) if login else ""
 
 
 def _tolerates_new_login(task: SwarmTask, change: ServiceChange) -> bool:

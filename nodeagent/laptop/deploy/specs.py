@@ -20,6 +20,7 @@ from nodeagent.shared import data_risks
 from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, SharedStorage
 
 IMAGE_LABEL = "com.docker.stack.image"  # the image as it is written in the file
+MANAGER_CONSTRAINT = "node.role==manager"  # which `deploy` adds if a service mounts Docker's socket
 
 Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
 FileKind = Literal["config", "secret"]
@@ -91,9 +92,6 @@ class StackSpecs:
     external_volumes: Collection[str] = ()
     inactive_services: Collection[str] = ()  # full names; not deployed, and not pruned either
     notes: Sequence[str] = ()  # whole sentences, about keys that cannot matter or were translated
-    warnings: Sequence[Problem] = ()  # about keys that would matter, but have no effect
-    #: The volumes that 0.5.0 may have mounted for these files, with the warning that says why.
-    former_volumes: Mapping[str, Problem] = field(default_factory=dict)
 
     @cached_property
     def by_name(self) -> dict[str, ServiceSpec]:
@@ -106,3 +104,7 @@ class StackSpecs:
                 label = f"`labels: [{CONCURRENT_LABEL}=true]`"
                 hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
                 yield each.problem(risk.message.replace(f" of service {risk.service}", ""), hint)
+
+
+def mounts_engine_socket(service: SwarmService) -> bool:
+    return any(mount.source.endswith("/run/docker.sock") for mount in service.template.mounts)

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, field, replace
-from functools import partial
+from typing import Literal
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.laptop import backup, volumes
 from nodeagent.laptop.deploy import on_node
+from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
+from nodeagent.machine.docker import data_on_node
 from nodeagent.machine.model import Entry, JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -33,11 +36,11 @@ from nodeagent.shared.volumes.mounts import SharedStorage
 
 # `docker service logs` can hang if a node is down.
 LOG_SCRIPT = 'timeout 10 docker service logs --raw --tail 10 -- "$1" 2>&1'
-VOLUMES_SCRIPT = script_for(on_node.volumes_and_containers)
 MAX_LOG_LINE = 1000  # more than is printed; searching a long line for secrets can take minutes
 SEND_TIMEOUT_S = 900.0
 
-NodeVolumes = dict[str, Sequence[JsonObject]]  # the entries of `GET /volumes`, by the node's name
+#: What a node has at a path, or in a volume. A tree of directories without a file is empty.
+Contents = Literal["missing", "empty", "files"]
 
 
 @frozen_dataclass
@@ -45,11 +48,12 @@ class EngineFacts:
     """What a manager reports, apart from the listing of services."""
 
     key: str = field(repr=False)  # without it, a digest does not help to guess a password
-    api_version: str
     networks: tuple[JsonObject, ...]  # the Swarm's, and that manager's own
     files: Mapping[str, tuple[JsonObject, ...]]  # by kind; each has a `Digest`, if that is known
-    images: Mapping[str, JsonObject]  # the registries' answers
     now: float
+    ssh_ports: tuple[int, ...] = ()  # on which its sshd listens, if that is known
+    consul_offset: int = 0
+    subnet_size: int = 24  # the prefix length of a new overlay network
 
 
 @frozen_dataclass
@@ -79,8 +83,39 @@ class SendResult:
 
 
 @frozen_dataclass
+class ImageRequest:
+    """Asks a node what a service's image declares, and where it has files."""
+
+    image: str
+    login: str = field(repr=False)
+    may_pull: bool
+    has_data: bool  # otherwise it does not matter where the image has files
+    mounted: Sequence[str]  # the targets of the service's mounts
+    anonymous: Sequence[str]  # those of them that are anonymous volumes
+
+
+@frozen_dataclass
+class NodeImages:
+    """By the service's name. An image that the node does not have is in neither mapping."""
+
+    found: Mapping[str, ImageContents]
+    errors: Mapping[str, str]
+
+
+@frozen_dataclass
+class AnonymousVolume:
+    """A volume of a running task, or of one that an interrupted deployment has stopped."""
+
+    service: str
+    volume: str
+    target: str
+    image_id: str
+    is_held: bool = False  # by a container of ours
+
+
+@frozen_dataclass
 class NodeListings:
-    """What `on_node.volumes_and_containers` returns."""
+    """What `data_on_node.volumes_and_containers` returns."""
 
     mounts: str
     volumes: tuple[JsonObject, ...]
@@ -88,6 +123,14 @@ class NodeListings:
     blocked: tuple[str, ...]
     created: Mapping[str, str]
     restored: Mapping[str, str]
+    #: Of the requested paths and volumes, and of the anonymous volumes.
+    contents: Mapping[str, Contents] = field(default_factory=dict)
+    anonymous: tuple[AnonymousVolume, ...] = ()
+
+
+@frozen_dataclass
+class _RegistryAnswers:
+    answers: Mapping[str, RegistryAnswer]
 
 
 @frozen_dataclass
@@ -114,11 +157,12 @@ class DeployTarget:
         return volumes.with_records(self.cluster, self._servers, locations)
 
     def ask_nodes(
-        self, locations: Locations, nodes: Collection[SwarmNode]
-    ) -> tuple[Locations, NodeVolumes]:
+        self, locations: Locations, nodes: Collection[SwarmNode], sources: Collection[str]
+    ) -> tuple[Locations, dict[str, NodeListings]]:
         """Replace these nodes' reports, which lag, and which earlier releases do not send."""
-        keys, entries, found = locations.keys, dict(locations.entries), NodeVolumes()
-        for name, listed in self.list_nodes(nodes).items():
+        keys, entries = locations.keys, dict(locations.entries)
+        found = self.list_nodes(nodes, sources)
+        for name, listed in found.items():
             report = node_report.build_report(
                 [Volume(each) for each in listed.volumes],
                 [ListedContainer(each) for each in listed.containers],
@@ -129,24 +173,42 @@ class DeployTarget:
             shared = SharedStorage.find(listed.mounts, listed.volumes)
             entries[keys.local_volumes(name)] = Entry(json_records.dump(report), 0)
             entries[keys.shared_storage(name)] = Entry(json_records.dump(shared), 0)
-            found[name] = listed.volumes
         return replace(locations, entries=entries), found
 
-    def list_nodes(self, nodes: Collection[SwarmNode]) -> dict[str, NodeListings]:
+    def list_nodes(
+        self, nodes: Collection[SwarmNode], sources: Collection[str] = ()
+    ) -> dict[str, NodeListings]:
         """Return the listings by the node's name. A node that does not answer is left out."""
-        cluster, ready = self.cluster, [node for node in nodes if node.state == "ready"]
-        names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
-        read = partial(
-            node_state.read_record, cluster, script=VOLUMES_SCRIPT, record_type=NodeListings
-        )
-        answers = cluster.on_each(read, list(names)).items()
-        return {names[each]: it for each, it in answers if not isinstance(it, HostError)}
+        script = script_for(data_on_node.volumes_and_containers, sorted(sources))
+        return self._read_each(nodes, lambda _: script, NodeListings, COMMAND_TIMEOUT_S)
+
+    def examine_images(
+        self,
+        nodes: Collection[SwarmNode],
+        requests: Mapping[str, Mapping[str, ImageRequest]],
+        timeout_s: float,
+    ) -> dict[str, NodeImages]:
+        """Like `list_nodes`. The requests are by the node's name, and then by the service's."""
+
+        def script(node: str) -> str:
+            own = {service: asdict(request) for service, request in requests[node].items()}
+            return script_for(data_on_node.examine_images, own)
+
+        return self._read_each(nodes, script, NodeImages, max(timeout_s, COMMAND_TIMEOUT_S))
+
+    def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, RegistryAnswer]:
+        """Ask through the manager's Engine. `logins` lists each image with its login."""
+        script = script_for(on_node.ask_registries, logins)
+        return node_state.read_record(self.cluster, self.server, script, _RegistryAnswers).answers
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
         return [node for node in nodes if self.cluster.machine_of(node) is None]
 
-    def read_engine(self, logins: Mapping[str, str], network_ids: Sequence[str]) -> EngineFacts:
-        script = script_for(on_node.engine_facts, logins, network_ids)
+    def login_ports(self) -> set[int]:
+        return {each.login.port for each in self.cluster.machines if each.login.port}
+
+    def read_engine(self, network_ids: Sequence[str]) -> EngineFacts:
+        script = script_for(on_node.engine_facts, network_ids)
         return node_state.read_record(self.cluster, self.server, script, EngineFacts)
 
     def read_releases(self, stack: str) -> Sequence[JsonObject]:
@@ -174,6 +236,22 @@ class DeployTarget:
             machine.ssh, script, timeout_s=CHANGE_TIMEOUT_S if node else COMMAND_TIMEOUT_S
         )
 
+    def make_directories(self, node: SwarmNode, paths: Collection[str]) -> None:
+        """Create them for root, as the Engine does for Compose."""
+        script = shlex.join(["mkdir", "--parents", "--", *paths])
+        self._run_on(node, f"umask 022 && {script}")
+
+    def hold_volume(self, node: SwarmNode, volume: AnonymousVolume) -> None:
+        """Keep the Engine from removing an anonymous volume, until it is carried."""
+        self._run_on(node, "python3 -", script_for(data_on_node.hold, asdict(volume)))
+
+    def carry_volume(
+        self, node: SwarmNode, volume: AnonymousVolume, name: str, labels: Mapping[str, str]
+    ) -> None:
+        """Move the files of an anonymous volume to a named one; with "", only release it."""
+        script = script_for(data_on_node.carry, volume.volume, name, labels)
+        self._run_on(node, "python3 -", script)
+
     def back_up(self) -> tuple[BackupListing, BackupListing, bool]:
         """Run `backup --now`; return the backups before and after it, and whether it succeeded."""
         server, before = backup.read_listing(self.cluster)
@@ -191,6 +269,33 @@ class DeployTarget:
         return node_state.read_record(
             self.cluster, self.server, script, SendResult, timeout_s=SEND_TIMEOUT_S
         )
+
+    def _run_on(self, node: SwarmNode, script: str, stdin: str = "") -> None:
+        machine = self.cluster.machine_of(node)
+        assert machine is not None
+        shell = self.cluster.shell
+        answer = shell.call(machine.ssh, script, stdin=stdin.encode(), timeout_s=CHANGE_TIMEOUT_S)
+        if answer.exit_code != 0:
+            raise HostError("prepare the data on", node.name, one_line(answer.last_line[:200]))
+
+    def _read_each(
+        self,
+        nodes: Collection[SwarmNode],
+        script_of: Callable[[str], str],
+        record_type: type[json_records.Record],
+        timeout_s: float,
+    ) -> dict[str, json_records.Record]:
+        cluster, ready = self.cluster, [node for node in nodes if node.state == "ready"]
+        names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
+
+        def read(machine: Target) -> json_records.Record:
+            script = script_of(names[machine])
+            return node_state.read_record(
+                cluster, machine, script, record_type, timeout_s=timeout_s
+            )
+
+        answers = cluster.on_each(read, list(names)).items()
+        return {names[each]: it for each, it in answers if not isinstance(it, HostError)}
 
     @property
     def _servers(self) -> list[Target]:

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from typing import NoReturn
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy import releases
-from nodeagent.laptop.deploy.apply import live_tasks, wait_until_stopped
+from nodeagent.laptop.deploy.handover import live_tasks, wait_until_stopped
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.refusal import unknown_stack_error
 from nodeagent.laptop.deploy.releases import History
 from nodeagent.laptop.deploy.removal_plan import Removal, StackObject, plan_removal
+from nodeagent.laptop.deploy.switches import lost_by_removal
 from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -89,7 +91,7 @@ class Undeployment:
     def _survey(self) -> _Survey:
         target, swarm = self.target, self.target.read_swarm()[0]
         own = [service for service in swarm.services if service.stack == self.stack]
-        engine = target.read_engine({}, [n.network_id for each in own for n in each.networks])
+        engine = target.read_engine([n.network_id for each in own for n in each.networks])
         locations = target.read_records(Locations(swarm, self._keys, {}))
         seen = Observation(locations, target.server.name, engine)
         history = History.parse(self.stack, target.read_releases(self.stack))
@@ -97,7 +99,11 @@ class Undeployment:
         removal = plan_removal(seen, nodes, history, with_volumes=self.with_volumes)
         if removal.is_empty:
             raise unknown_stack_error(self.stack, swarm)
-        self._refuse_unfinished_restores(locations, removal)
+        planner = VolumePlanner(self.stack, removal.services, locations, self.directory, ())
+        for refusal in planner.refuse_unfinished_restores():
+            self._refuse(refusal.message, *refusal.advice)
+        for service, path in lost_by_removal(removal.services, swarm.nodes, nodes):
+            self._refuse(*planner.advice.lost_by_removal(service, path))
         if self.with_volumes:
             self._refuse_unreachable_volumes(locations, removal, history)
         has_repositories = any(
@@ -106,14 +112,9 @@ class Undeployment:
         has_storage = has_repositories or bool(self.directory.storage_address())
         return _Survey(seen, history, removal, has_storage)
 
-    def _refuse_unfinished_restores(self, locations: Locations, removal: Removal) -> None:
-        planner = VolumePlanner(self.stack, removal.services, locations, self.directory, ())
-        for refusal in planner.refuse_unfinished_restores():
-            lines = [
-                f"stack {self.stack} was not removed, because {refusal.message}.",
-                *refusal.advice,
-            ]
-            raise RefusedError("\n".join(map(one_line, lines)))
+    def _refuse(self, reason: str, *advice: str) -> NoReturn:
+        lines = [f"stack {self.stack} was not removed, because {reason}.", *advice]
+        raise RefusedError("\n".join(map(one_line, lines)))
 
     def _refuse_unreachable_volumes(
         self, locations: Locations, removal: Removal, history: History

@@ -1,42 +1,40 @@
 """Plans what a deployment does for the services' data, and refuses one that could harm it.
 
-The facts come from shared/volumes/judge.py, and placement.py chooses the nodes. This module has no
-side effects.
+The facts come from shared/volumes/judge.py and directories.py. placement.py chooses the nodes,
+switches.py compares the mounts with the running ones, and volume_advice.py has the texts. This
+module has no side effects.
 """
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field
 from functools import cached_property
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.placement import Placement, Records, VolumeRefusal
+from nodeagent.laptop.deploy.directories import Directories
+from nodeagent.laptop.deploy.images import Image
+from nodeagent.laptop.deploy.placement import Decisions, Placement, Records
+from nodeagent.laptop.deploy.switches import Carry, DataComparison, lost_by_removal
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.laptop.deploy.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
-from nodeagent.shared.backups import backup_volumes, holds, restore_advice
+from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
 from nodeagent.shared.volumes import pins, problems
 from nodeagent.shared.volumes.judge import StackChange, VolumeFacts, judge_volumes
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, is_concurrent, writes_to
-from nodeagent.shared.volumes.writers import (
-    Conflict,
-    ContainerWriter,
-    ServiceWriter,
-)
-
-_IF_CONCURRENT = (
-    f"If both can safely write to it, give the service the label {CONCURRENT_LABEL}=true."
-)
+from nodeagent.shared.volumes.mounts import is_concurrent, tasks_per_node, writes_to
+from nodeagent.shared.volumes.writers import Conflict, ServiceWriter
 
 
 @frozen_dataclass
 class Additions:
     """What `deploy` adds to the spec of one service."""
 
-    pins: Sequence[str]
+    pins: Sequence[str]  # constraints
     has_limit: bool  # `max_replicas_per_node: 1`
     partners: Sequence[str]  # for `PARTNERS_LABEL`, including the service itself
 
@@ -48,18 +46,33 @@ class VolumePlan:
     refusals: Sequence[VolumeRefusal]
     records: Records
     new_volumes: Collection[str]
+    directories: Sequence[tuple[SwarmNode, str]]  # to create
+    carries: Sequence[Carry]
     additions: Mapping[str, Additions]  # by the service's name
+    nodes: Mapping[str, Sequence[SwarmNode]]  # on which each service may run
     removed: Sequence[SwarmService]  # by --prune
     stopped: Sequence[SwarmService]  # stay in the file, but their tasks have to end first
     taken_over: Collection[str]  # the volumes on which no task starts while another is stopping
+    notes: Sequence[str]
     warnings: Sequence[str]
 
     def describe(self) -> Iterator[str]:
+        carried = [each for each in self.carries if each.destination]
         for volume, node in self.records.items():
+            kind = "directory" if volume.startswith("/") else "volume"
             if volume in self.new_volumes:
-                yield f"The new volume {volume} will be on {node.name}."
-            else:
-                yield f"The volume {volume} stays on {node.name}."
+                yield f"The new {kind} {volume} will be on {node.name}."
+            elif all(each.destination != volume for each in carried):
+                yield f"The {kind} {volume} stays on {node.name}."
+        for each in carried:
+            yield (
+                f"The data that {each.volume.service} has at {each.volume.target} is carried over "
+                f"into {each.destination} on {each.node.name}."
+            )
+        for node, path in self.directories:
+            if path not in self.new_volumes:
+                yield f"The directory {path} is created on {node.name}."
+        yield from self.notes
         yield from self.warnings
 
 
@@ -73,33 +86,38 @@ class VolumePlanner:
     directory: ClusterDirectory
     command: Sequence[str]  # as it was typed
     is_pruning: bool = False
-    unlisted: Collection[SwarmNode] = ()
+    is_rollback: bool = False
+    switching: Collection[str] = ()  # the services that may start on other data
     inactive: Collection[str] = ()  # in the file, but their profiles are not selected
+    required_paths: Collection[str] = ()  # that must not be created
+    unlisted: Collection[SwarmNode] = ()
+    listings: Mapping[str, NodeListings] = field(default_factory=dict)  # by the node's name
+    images: Mapping[str, Image] = field(default_factory=dict)  # by the service's name
 
     def plan(self) -> VolumePlan:
-        records, placement_refusals = self._placement.decide()
+        decided, carries = self._decisions, self._comparison.carries
         removed = self.left_over if self.is_pruning else []
         pinned = [self._with_pins(service) for service in self.services]
-        change = StackChange(pinned, [service.name for service in removed], records)
+        change = StackChange(pinned, [service.name for service in removed], decided.records)
         facts = list(judge_volumes(self.locations, change).values())
         taken_over = list(filter(_has_starting_writer, facts))
-        stopped = [*_previous_writers(taken_over, self.services), *self._spread_writers()]
-        stopped = list({service.name: service for service in stopped}.values())
-        refusals = (
-            [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
-            or [*self._refuse_stray_copies(), *placement_refusals]
-            or [*self._refuse_conflicts(facts), *_refuse_down(taken_over, [*removed, *stopped])]
-        )
-        new_volumes = [name for name in records if self._facts[name].status == "new"]
+        stopped = self._stopped(taken_over)
+        destinations = {each.destination for each in carries}
+        new_volumes = [name for name in decided.records if self._facts[name].status == "new"]
+        switches = [each for each in self._comparison.switches if self._may_switch(each.service)]
         return VolumePlan(
-            refusals,
-            records,
-            new_volumes,
-            {service.name: self._additions(service, facts) for service in self.services},
-            removed,
-            stopped,
-            [each.name for each in facts if each in taken_over or _is_written_by(each, stopped)],
-            list(self._warn_of_abandoned_volumes(new_volumes)),
+            refusals=self._refusals(facts, taken_over, [*removed, *stopped]),
+            records=decided.records,
+            new_volumes=[name for name in new_volumes if name not in destinations],
+            directories=self._missing_directories(),
+            carries=carries,
+            additions={each.name: self._additions(each, facts) for each in self.services},
+            nodes=decided.nodes,
+            removed=removed,
+            stopped=stopped,
+            taken_over=[e.name for e in facts if e in taken_over or _is_written_by(e, stopped)],
+            notes=[*decided.notes, *map(self.advice.allowed_switch, switches)],
+            warnings=[*decided.warnings, *self._warn_of_other_copies()],
         )
 
     @cached_property
@@ -120,22 +138,62 @@ class VolumePlanner:
         ]
 
     @cached_property
+    def advice(self) -> VolumeAdvice:
+        return VolumeAdvice(self.locations, self.directory, self.command, self.is_rollback)
+
+    @cached_property
     def _present(self) -> list[SwarmService]:
         services = [each for each in self.locations.swarm.services if each.stack == self.stack]
         return sorted(services, key=lambda each: each.name)
 
     @cached_property
+    def _directories(self) -> Directories:
+        return Directories(self.services, self.locations, self.listings, self.required_paths)
+
+    @cached_property
     def _facts(self) -> dict[str, VolumeFacts]:
-        return judge_volumes(self.locations, StackChange(self.services))
+        facts = judge_volumes(self.locations, StackChange(self.services))
+        return {name: self._directories.refine(volume) for name, volume in facts.items()}
 
     @cached_property
     def _placement(self) -> Placement:
-        return Placement(self.services, self._facts, self.locations, self.directory, self.unlisted)
+        return Placement(
+            services=self.services,
+            facts=self._facts,
+            locations=self.locations,
+            directories=self._directories,
+            images=self.images,
+            unlisted=self.unlisted,
+            advice=self.advice,
+        )
 
-    # -- Additions to the specs
+    @cached_property
+    def _comparison(self) -> DataComparison:
+        return DataComparison(
+            services=self.services,
+            left_over=self.left_over,
+            images=self.images,
+            facts=self._facts,
+            locations=self.locations,
+            listings=self.listings,
+            pinned=self._placement.pinned,
+        )
+
+    @cached_property
+    def _decisions(self) -> Decisions:
+        carried = {}
+        for carry in self._comparison.carries:
+            is_pinned = carry.destination in self._placement.pinned[carry.volume.service]
+            if is_pinned and self._facts[carry.destination].status in ("new", "unrecorded"):
+                carried[carry.destination] = carry.node
+        return self._placement.decide(carried)
+
+    # -- Changes
 
     def _missing_pins(self, service: SwarmService) -> list[str]:
-        wanted = map(location_constraint, self._placement.pinned_volumes(service))
+        wanted = self._decisions.constraints.get(service.name)
+        if wanted is None:  # it is refused
+            wanted = list(map(location_constraint, self._placement.pinned[service.name]))
         return [pin for pin in wanted if not pins.is_among(pin, service.template.constraints)]
 
     def _with_pins(self, service: SwarmService) -> SwarmService:
@@ -144,12 +202,37 @@ class VolumePlanner:
 
     def _additions(self, service: SwarmService, facts: Sequence[VolumeFacts]) -> Additions:
         partners: set[str] = set()
+        written = {each.data_name for each in service.template.mounts if not each.is_read_only}
         for volume in facts:
-            if writes_to(service, volume.name):  # even if it is scaled to 0 for now
+            if volume.name in written:  # even if it is scaled to 0 for now
                 partners.update(writer.service.name for writer in volume.planned_writers)
-                partners.update(each.name for each in self.services if writes_to(each, volume.name))
-        has_limit = bool(self._placement.pinned_volumes(service)) and pins.lacks_limit(service)
+                partners.update(self._writers[volume.name])
+        has_limit = bool(self._placement.pinned[service.name]) and pins.lacks_limit(service)
         return Additions(self._missing_pins(service), has_limit, sorted(partners))
+
+    @cached_property
+    def _writers(self) -> dict[str, list[str]]:
+        """The names of the file's services that write to each source."""
+        names: dict[str, list[str]] = {}
+        for service in self.services:
+            for mount in (each for each in service.template.mounts if not each.is_read_only):
+                names.setdefault(mount.data_name, []).append(service.name)
+        return names
+
+    def _missing_directories(self) -> list[tuple[SwarmNode, str]]:
+        found = {}
+        for service in self.services:
+            nodes = self._decisions.nodes.get(service.name, ())
+            pinned = self._placement.pinned[service.name]
+            for node, path in self._directories.to_create(service, nodes, pinned):
+                found[node.id, path] = (node, path)
+        return list(found.values())
+
+    def _stopped(self, taken_over: Sequence[VolumeFacts]) -> list[SwarmService]:
+        carried = {each.volume.service for each in self._comparison.carries if each.destination}
+        stopped = [*_previous_writers(taken_over, self.services), *self._spread_writers()]
+        stopped += [service for service in self._present if service.name in carried]
+        return list({service.name: service for service in stopped}.values())
 
     def _spread_writers(self) -> Iterator[SwarmService]:
         """Yield the services whose replicas become one task on one of their nodes.
@@ -160,58 +243,59 @@ class VolumePlanner:
         for service in self.services:
             present = swarm.by_name.get(service.name)
             slots = {task.slot for task in swarm.assigned_tasks(present)} if present else set()
-            is_gathered = service.replicas == 1 and self._placement.pinned_volumes(service)
+            is_gathered = service.replicas == 1 and self._placement.pinned[service.name]
             if present and len(slots) > 1 and is_gathered and pins.is_sole_writer(service):
                 yield present
 
     # -- Refusals
 
+    def _refusals(
+        self,
+        facts: Sequence[VolumeFacts],
+        taken_over: Sequence[VolumeFacts],
+        ending: Sequence[SwarmService],
+    ) -> list[VolumeRefusal]:
+        """Return the first kind that has any, since its fix may change the later ones."""
+        switches = [e for e in self._comparison.switches if not self._may_switch(e.service)]
+        return (
+            [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
+            or [*self.advice.switches(switches), *self._refuse_removals()]
+            or [*self._refuse_stray_copies(), *self._decisions.refusals]
+            or [*self._refuse_conflicts(facts), *self._refuse_down(taken_over, ending)]
+        )
+
+    def _may_switch(self, service: SwarmService) -> bool:
+        return service.name in self.switching
+
     def refuse_unfinished_restores(self) -> Iterator[VolumeRefusal]:
         """A deployment must not let a service start before its volumes are in place."""
-        swarm, restores, path = self.locations.swarm, self.locations.restores, self._path
         for restore in self.restores:
             users = [each for each in self.services if _takes_part(each, restore)]
-            work = (
-                f"the {'move' if restore.is_move else 'restore'} of {' and '.join(restore.names)}"
-            )
-            fix = restore_advice.fix(restore, swarm.services, swarm.nodes, restores, path)
-            advice = ["To finish it:", f"  {fix}"]
-            if restore.state == "waiting" and restore.services:
-                empty = restore_advice.command(path, restore.services[0], "--empty")
-                advice += ["Or, to continue without that data:", f"  {empty}"]
-            elif restore.command:
-                advice = ["To follow it:", f"  {shlex.join(restore.command)}"]
-                advice += restore_advice.how_to_cancel(restore, path)
-            yield VolumeRefusal(
-                (users or self.services or self._present)[0], f"{work} has not finished", advice
-            )
+            service = (users or self.services or self._present)[0]
+            yield self.advice.unfinished_restore(service, restore)
         for service in self.services:
-            present = swarm.by_name.get(service.name)
-            has_record = any(service.name in each.services for each in restores)
+            present = self.locations.swarm.by_name.get(service.name)
+            has_record = any(service.name in each.services for each in self.locations.restores)
             if present and holds.is_held(present) and not has_record:
-                restore_command = restore_advice.command(path, service.name)
-                advice = ["To restore them:", f"  {restore_command}"]
-                advice += ["Or, to continue without that data:", f"  {restore_command} --empty"]
-                yield VolumeRefusal(service, "the restore of its volumes has not finished", advice)
+                yield self.advice.held(service)
 
     def _refuse_deleted_volumes(self) -> Iterator[VolumeRefusal]:
         reported: set[str] = set()
         for service in self.services:
             names = backup_volumes.named_volumes(service, self.locations.shared)
             own = [self._facts[name] for name in names if name not in reported]
-            deleted = [each for each in own if each.status == "deleted"]
-            if not deleted:
-                continue
-            reported.update(each.name for each in deleted)
-            users = deleted[0].users
-            subject = users[0].name if users else f"volume/{deleted[0].name}"
-            problem = problems.describe_deleted(self.locations, deleted, subject, self._path)
-            advice = ["It has no backup."]
-            if problem.fix:
-                advice = ["To restore its last backup:", f"  {problem.fix[0].command}"]
-            empty = restore_advice.command(self._path, subject, "--empty")
-            advice += ["To continue without that data:", f"  {empty}"]
-            yield VolumeRefusal(service, f"its data is lost: {problem.message}", advice)
+            reported.update(names)
+            if deleted := [each for each in own if each.status == "deleted"]:
+                yield self.advice.deleted(service, deleted)
+            for volume in filter(self._directories.is_deleted, own):
+                path = self._directories.paths[volume.name]
+                yield self.advice.deleted_directory(service, volume, path)
+
+    def _refuse_removals(self) -> Iterator[VolumeRefusal]:
+        removed, nodes = self.left_over if self.is_pruning else [], self.locations.swarm.nodes
+        for service, path in lost_by_removal(removed, nodes, self.listings):
+            message, *advice = self.advice.lost_by_removal(service, path)
+            yield VolumeRefusal(service, message, advice)
 
     def _refuse_stray_copies(self) -> Iterator[VolumeRefusal]:
         """Pinning a service to the live copy would abandon what it has written to another one."""
@@ -222,11 +306,9 @@ class VolumePlanner:
             is_writing = present and any(writes_to(present, volume) for volume in wrong)
             if not (is_writing and self._missing_pins(service)):
                 continue
-            diagnose = self.directory.command("diagnose", service.name)
-            for problem in problems.find_problems(locations, self._path):
+            for problem in problems.find_problems(locations, str(self.directory.path)):
                 if problem.service == service.name and problem.kind in ("wrong-copy", "lost"):
-                    advice = ["To see how to choose the copy to keep:", f"  {diagnose}"]
-                    yield VolumeRefusal(service, problem.message, advice)
+                    yield self.advice.stray_copy(service, problem.message)
 
     def _refuse_conflicts(self, facts: Sequence[VolumeFacts]) -> Iterator[VolumeRefusal]:
         """Yield one refusal for each writer that is in the way."""
@@ -235,47 +317,42 @@ class VolumePlanner:
             for conflict in volume.added_conflicts:
                 conflicts.setdefault(str(conflict.other), (conflict, volume.name))
         for conflict, name in conflicts.values():
-            nodes = [node for node in self.locations.swarm.nodes if node.id in conflict.node_ids]
-            place = f"{name} on {min(node.name for node in nodes)}"
-            message = f"it would write to {place} at the same time as {conflict.other}"
-            advice = [*self._advice_for(conflict, name), _IF_CONCURRENT]
-            yield VolumeRefusal(conflict.writer.service, message, advice)
+            other = conflict.other
+            is_left_over = isinstance(other, ServiceWriter) and other.service in self.left_over
+            yield self.advice.conflict(conflict, name, is_left_over=is_left_over)
 
-    def _advice_for(self, conflict: Conflict, volume: str) -> Iterator[str]:
-        other, ssh = conflict.other, self.directory.command("ssh")
-        if isinstance(other, ServiceWriter) and other.service in self.left_over:
-            yield "That service is no longer in the file. To remove it first:"
-            yield f"  {shlex.join([*self.command, '--prune'])}"
-            return
-        what = "another path" if volume.startswith("/") else "a volume with another name"
-        yield f"If this stack is meant to have its own data, give it {what}."
-        if isinstance(other, ContainerWriter):
-            ssh = self.directory.command("ssh", other.node.name)
-        yield f"If it is meant to take over that data, first stop {other}:"
-        yield from (f"  {ssh} -- {command}" for command in problems.stop_commands(other))
+    def _refuse_down(
+        self, volumes: Sequence[VolumeFacts], ending: Sequence[SwarmService]
+    ) -> Iterator[VolumeRefusal]:
+        """A node that is only cut off keeps its tasks, and would start the new one beside them."""
+        for volume in volumes:
+            if volume.status == "down" and _is_written_by(volume, ending):
+                yield self.advice.writer_is_down(volume.planned_writers[0], volume)
 
     # -- Warnings
 
-    def _warn_of_abandoned_volumes(self, new_volumes: Collection[str]) -> Iterator[str]:
-        """Notice a volume that was renamed in the file: a new one takes its mount target."""
-        kept = {name for each in self.services for name in backup_volumes.named_volumes(each)}
+    def _warn_of_other_copies(self) -> Iterator[str]:
+        reported: set[str] = set()
         for service in self.services:
-            present = self.locations.swarm.by_name.get(service.name)
-            predecessors = [present] if present else self.left_over
-            before = {m.target: m.source for each in predecessors for m in each.template.mounts}
-            for mount in service.template.mounts:
-                old = self._facts.get(before.get(mount.target, ""))
-                is_replaced = old and old.homes and old.name not in kept and old.status != "new"
-                if old and is_replaced and mount.source in new_volumes:
-                    yield (
-                        f"Warning: {service.name} starts with the empty volume {mount.source} at "
-                        f"{mount.target}. Its data stays in {old.name} on {old.homes[0].name}. To "
-                        f"use that data, write `name: {old.name}` in the volume's definition."
-                    )
+            names = backup_volumes.named_volumes(service, self.locations.shared)
+            for name in (each for each in names if each not in reported):
+                reported.add(name)
+                yield from self._other_copies(service, self._facts[name])
 
-    @property
-    def _path(self) -> str:
-        return str(self.directory.path)
+    def _other_copies(self, service: SwarmService, volume: VolumeFacts) -> Iterator[str]:
+        if volume.name not in self._placement.pinned[service.name]:
+            wants_copies = service.is_global or tasks_per_node(service) > 0
+            if len(volume.homes) > 1 and not wants_copies:
+                yield self.advice.split_volume(service, volume.name, volume.homes)
+            return
+        # The agents record the node on which a service runs, whatever the others have there.
+        present = self.locations.swarm.by_name.get(service.name)
+        pin = location_constraint(volume.name)
+        if volume.status != "recorded" or not present or pin in present.template.constraints:
+            return
+        with_files = self._directories.with_files(self._directories.paths.get(volume.name, ""))
+        if others := [node for node in with_files if node not in volume.homes]:
+            yield self.advice.unused_files(volume.name, volume.homes[0], others)
 
 
 def _takes_part(service: SwarmService, restore: VolumeRestore) -> bool:
@@ -300,20 +377,6 @@ def _previous_writers(
         for writer in _service_writers(volume):
             if writer.service.name in leaving and not is_concurrent(writer.service):
                 yield writer.service
-
-
-def _refuse_down(
-    volumes: Sequence[VolumeFacts], ending: Sequence[SwarmService]
-) -> Iterator[VolumeRefusal]:
-    """A node that is only cut off keeps running its tasks, and would start the new one beside."""
-    for volume in volumes:
-        if volume.status == "down" and _is_written_by(volume, ending):
-            node = volume.homes[0].name
-            message = (
-                f"the service that has {volume.name} cannot be stopped, because {node} is down"
-            )
-            advice = [f"Start {node}, or remove it if it is destroyed, and deploy again."]
-            yield VolumeRefusal(volume.planned_writers[0].service, message, advice)
 
 
 def _is_written_by(volume: VolumeFacts, services: Sequence[SwarmService]) -> bool:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import queue
 import threading
 from collections.abc import Callable, Collection
 
 from nodeagent.core.control_characters import one_line
+from nodeagent.core.json_text import parse
+from nodeagent.machine.model import JsonObject
 
 NO_LOGIN = "e30="  # `{}`, which replaces a service's login; without any, the Engine keeps it
+LOGINS_VARIABLE = "DOCKER_AUTH_CONFIG"  # as config.json; for Docker's client too, it comes first
 HELPER_TIMEOUT_S = 60.0  # a credential helper may ask the user to unlock a keychain
 #: In the order of Docker's client: the Swarm compares a service's logins as text.
 _LOGIN_KEYS = ("username", "password", "serveraddress", "identitytoken")
@@ -41,14 +45,26 @@ def _read_login(registry: str, answers: queue.SimpleQueue[str | Exception]) -> N
     from docker.errors import DockerException
 
     try:
-        found = docker.auth.load_config().resolve_authconfig(registry) or {}
+        found = _from_environment(registry) or docker.auth.load_config().resolve_authconfig(
+            registry
+        )
     except DockerException as error:
         answers.put(error)
         return
     except (ValueError, TypeError, AttributeError, KeyError, OSError):  # their texts may quote it
-        answers.put(ValueError("Docker's config.json is damaged; run `docker login` again"))
+        source = f"{LOGINS_VARIABLE} or " * bool(os.environ.get(LOGINS_VARIABLE))
+        answers.put(ValueError(f"{source}Docker's config.json is damaged; log in again"))
         return
-    values = {key.lower(): value for key, value in found.items()}
+    values = {key.lower(): value for key, value in (found or {}).items()}
     login = {key: values[key] for key in _LOGIN_KEYS if values.get(key)}
     text = json.dumps(login, separators=(",", ":"), ensure_ascii=False)
     answers.put(base64.urlsafe_b64encode(text.encode()).decode() if login else "")
+
+
+def _from_environment(registry: str) -> JsonObject | None:
+    import docker.auth
+
+    if not (text := os.environ.get(LOGINS_VARIABLE)):
+        return None
+    logins = docker.auth.parse_auth(parse(text)["auths"])
+    return docker.auth.AuthConfig({"auths": logins}).resolve_authconfig(registry)

@@ -1,10 +1,10 @@
 """Shared code of the programs that the user's computer runs with `python3 -` over SSH.
 
-Such a program is a function in a command's on_node.py, or `identity` here. It changes no file, and
-returns a value that is printed as JSON. A machine may have any release or none, so it uses only the
-standard library, `paths` and this file; remote_script.py joins these into one script. The script
-has to start under Python 3.6, in order to report it as too old, which is why some annotations are
-quoted. Modules that are slow to load are imported where they are needed.
+Such a program is a function in a command's on_node.py, or `identity` here. It is not stored on the
+machine, and returns a value that is printed as JSON. A machine may have any release or none, so it
+uses only the standard library, `paths` and this file; remote_script.py joins these into one script.
+The script has to start under Python 3.6, in order to report it as too old, which is why some
+annotations are quoted. Modules that are slow to load are imported where they are needed.
 """
 
 import hashlib
@@ -13,12 +13,20 @@ import os
 import platform
 import socket
 import subprocess
+import threading
+import time
 from typing import Any
 
 from nodeagent.core import paths
 
 _TIMEOUT_S = 20
 _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in /proc/net
+
+
+class EngineRefusal(OSError):
+    def __init__(self, status: int, message: object) -> None:
+        super().__init__(f"the Engine answers {status}: {message}")
+        self.status, self.message = status, str(message)
 
 
 def identity() -> "dict[str, Any]":
@@ -100,6 +108,22 @@ def output_of(*words: object) -> str:
         return ""
 
 
+def in_threads(function: Any, items: Any, timeout_s: float) -> "dict[Any, Any]":
+    """Call a function for all items at once; return the results that arrive in time, by item."""
+    results = {}
+
+    def call(item: Any) -> None:
+        results[item] = function(item)
+
+    threads = [threading.Thread(target=call, args=(each,), daemon=True) for each in set(items)]
+    deadline = time.monotonic() + timeout_s
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+    return dict(results)
+
+
 def list_interfaces() -> "list[tuple[str, str]]":
     """Return the name of an interface and `ADDRESS/PREFIX`, for each IPv4 address."""
     interfaces = []
@@ -132,7 +156,7 @@ def connect_to_engine(timeout_s: "float | None" = _TIMEOUT_S) -> Any:
     return connection
 
 
-def ask_engine(path: str, body: Any = None, registry_auth: str = "") -> Any:
+def ask_engine(path: str, body: Any = None, registry_auth: str = "", method: str = "GET") -> Any:
     """Return the Engine's answer, or raise OSError. With a body, the request is a POST."""
     import http.client
 
@@ -142,17 +166,17 @@ def ask_engine(path: str, body: Any = None, registry_auth: str = "") -> Any:
     connection = connect_to_engine()
     try:
         if body is None:
-            connection.request("GET", path, headers=headers)
+            connection.request(method, path, headers=headers)
         else:
             connection.request("POST", path, json.dumps(body), headers)
         response = connection.getresponse()
         text = response.read()
-        answer = json.loads(text) if text or body is None else {}
+        answer = json.loads(text) if text or (body is None and method == "GET") else {}
     except (ValueError, http.client.HTTPException) as error:
         raise OSError(f"the Engine's answer is unclear: {error}") from error
-    if response.status not in (200, 201):
+    if response.status not in (200, 201, 204):
         message = answer.get("message", answer) if isinstance(answer, dict) else answer
-        raise OSError(f"the Engine answers {response.status}: {message}")
+        raise EngineRefusal(response.status, message)
     return answer
 
 

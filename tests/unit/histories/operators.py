@@ -28,7 +28,8 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.deploy import rollback
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.target import EngineFacts, NodeListings, SendResult
+from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.target import EngineFacts, NodeImages, NodeListings, SendResult
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import ABSENT, Entry
@@ -262,7 +263,7 @@ class _Target:
     def read_records(self, known):
         return replace(known, entries=self.host.consul.get(KEYS.prefix))
 
-    def ask_nodes(self, known, nodes):
+    def ask_nodes(self, known, nodes, _sources):
         entries = dict(known.entries)
         for node in nodes:
             state = locations.LocationsState(node.name, ABSENT)
@@ -273,10 +274,22 @@ class _Target:
     def unlisted(self, _nodes):
         return []
 
-    def read_engine(self, _logins, _network_ids):
+    def login_ports(self):
+        return set()
+
+    def ask_registries(self, logins):
+        return dict.fromkeys(logins, RegistryAnswer(error="EOF"))
+
+    def examine_images(self, _nodes, requests, _timeout_s):
+        return {
+            node: NodeImages(dict.fromkeys(own, ImageContents()), {})
+            for node, own in requests.items()
+        }
+
+    def read_engine(self, _network_ids):
         swarm = self.cluster.swarm
         networks, files = tuple(swarm.networks.values()), tuple(swarm.releases.entries.values())
-        return EngineFacts("key", "1.45", networks, {"config": files}, {}, self.host.clock.now())
+        return EngineFacts("key", networks, {"config": files}, self.host.clock.now())
 
     def read_releases(self, stack):
         return self.cluster.swarm.releases.of(stack)

@@ -159,6 +159,7 @@ class Service:
     has_data: bool = True
     is_pinned: bool = False
     stack: str = ""
+    template: dict[str, Any] | None = field(default=None, compare=False)  # as `deploy` has sent it
 
     def api_entry(self) -> dict[str, Any]:
         mounts = [{"Type": "volume", "Source": self.name}] if self.has_data else []
@@ -168,7 +169,7 @@ class Service:
             "Name": self.name,
             "Labels": {"com.docker.stack.namespace": self.stack} if self.stack else {},
             "Mode": {"Replicated": {"Replicas": 1}},
-            "TaskTemplate": template,
+            "TaskTemplate": self.template or template,
         }
         return {"ID": self.name, "Version": {"Index": 1}, "Spec": content}
 

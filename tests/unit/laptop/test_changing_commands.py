@@ -114,11 +114,15 @@ def with_a_stack(monkeypatch):
 
     def read_more(node, script, arguments):
         if "json.dumps(engine_facts(" in script:
-            facts = {"key": "k", "api_version": "1.45", "networks": [network], "now": 0}
-            return json.dumps({"files": {"config": releases.of("site")}, "images": {}, **facts})
+            facts = {"key": "k", "networks": [network], "now": 0}
+            return json.dumps({"files": {"config": releases.of("site")}, **facts})
+        if "json.dumps(ask_registries(" in script:
+            return json.dumps({"answers": {}})
+        if "json.dumps(examine_images(" in script:
+            return json.dumps({"found": {"site_db": {}}, "errors": {}})
         if "json.dumps(stored_releases(" in script:
             return json.dumps({"configs": releases.of("site")})
-        if script == target.VOLUMES_SCRIPT:
+        if "json.dumps(volumes_and_containers(" in script:
             lists = dict.fromkeys(("volumes", "containers", "blocked"), ())
             return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
         return read(node, script, arguments)
@@ -131,8 +135,9 @@ def with_a_stack(monkeypatch):
         laptop.shell.before_change(laptop["alder"], "send")
         releases.store(objects)
         if services:
+            template = {**services[0].spec["TaskTemplate"], "Placement": {}}
             node = labels[-1].split()[-1] if labels else "daisy"
-            laptop.model.services[:] = [Service("site_db", node, stack="site")]
+            laptop.model.services[:] = [Service("site_db", node, stack="site", template=template)]
         return target.SendResult(len(objects) + len(services), "")
 
     monkeypatch.setattr(laptop.shell, "_read", read_more)

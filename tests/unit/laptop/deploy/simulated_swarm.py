@@ -1,23 +1,39 @@
-"""A stand-in for `DeployTarget`, with one node. A task runs or ends after one listing.
+"""A stand-in for `DeployTarget`. A task runs or ends after one listing.
 
-The campaign `deploy` shows on real Engines which tasks restart.
+Its nodes have volumes and directories, each of which is a set of words. The campaigns `deploy` and
+`compose_behaviour` show on real Engines which tasks restart, and which files they find.
 """
 
 from __future__ import annotations
 
 import copy
 import itertools
+import shlex
+from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import yaml
 
+from nodeagent.core import json_records
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.target import EngineFacts, SendResult
-from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.target import (
+    AnonymousVolume,
+    EngineFacts,
+    NodeImages,
+    NodeListings,
+    SendResult,
+    ServiceRequest,
+)
+from nodeagent.machine.model import Entry
+from nodeagent.machine.swarm.nodes import NodeDescription, SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.mounts import classify_source, real_mounts
 from tests.unit.fakes import FakeClock
 from tests.unit.histories.operators import Directory
 from tests.unit.histories.swarm import StoredReleases
@@ -25,12 +41,18 @@ from tests.unit.laptop.cluster_model import ConsulStore
 from tests.unit.laptop.deploy.stacks import stack_of
 
 NODE = SwarmNode("alder", "alder", "manager", "ready")
+WORKERS = [SwarmNode(name, name, "worker", "ready") for name in ("birch", "cedar")]
 
 
 class SimulatedSwarm:
     server = NODE
 
-    def __init__(self) -> None:
+    def __init__(self, *workers: SwarmNode) -> None:
+        self.nodes = {node.name: node for node in (NODE, *workers)}
+        #: By the node, and then by the volume or the path.
+        self.disks: dict[str, dict[str, set[str]]] = {name: {} for name in self.nodes}
+        self.held: list[tuple[str, AnonymousVolume]] = []
+        self.silent: set[str] = set()  # the nodes that do not answer over SSH
         self.clock, self.numbers = FakeClock(), itertools.count(1)
         self.services: dict[str, dict[str, Any]] = {}
         self.tasks: list[dict[str, Any]] = []
@@ -38,7 +60,10 @@ class SimulatedSwarm:
         self.files: dict[str, list[Any]] = {"config": [], "secret": []}
         self.volumes: list[dict[str, Any]] = []
         self.digests: dict[str, str] = {}  # in the registry
-        self.api_version = "1.45"
+        self.answers: dict[str, RegistryAnswer] = {}  # in place of a digest, or of silence
+        self.contents: dict[str, ImageContents] = {}  # by the image's name and tag
+        self.unloaded: dict[str, Collection[str]] = {}  # the nodes that lack an image
+        self.examined: list[str] = []  # the nodes that the last deployment has asked about images
         self.changes: list[list[str]] = []  # of the last deployment, by the request
         self.logins: dict[str, str] = {}  # by the service
         self.said: list[str] = []
@@ -51,7 +76,7 @@ class SimulatedSwarm:
         )
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
         this: Any = self
-        self.changes, self.said = [], []
+        self.changes, self.said, self.examined = [], [], []
         return Deployment(
             request, this, Directory(Path("demo"), Mock()), self.clock, self.said.append
         )
@@ -66,7 +91,20 @@ class SimulatedSwarm:
     @property
     def listing(self) -> SwarmListing:
         services, tasks = copy.deepcopy((list(self.services.values()), self.tasks))
-        return SwarmListing(list(map(SwarmService, services)), list(map(SwarmTask, tasks)), [NODE])
+        nodes = list(self.nodes.values())
+        return SwarmListing(list(map(SwarmService, services)), list(map(SwarmTask, tasks)), nodes)
+
+    def set_engine(self, node: str, version: str) -> None:
+        description = NodeDescription({"Engine": {"EngineVersion": version}})
+        self.nodes[node] = replace(self.nodes[node], description=description)
+
+    def nodes_of(self, service: str) -> list[str]:
+        return sorted(task["NodeID"] for task in self.tasks if task["ServiceID"] == service)
+
+    def files_of(self, service: str, path: str) -> list[set[str]]:
+        """What each task of a service finds at a path; a test writes by adding to it."""
+        tasks = [task for task in self.tasks if task["ServiceID"] == service]
+        return [self.disks[task["NodeID"]][task["Sources"][path]] for task in tasks]
 
     # -- What `deploy` calls
 
@@ -86,19 +124,87 @@ class SimulatedSwarm:
     def read_records(self, locations):
         return locations
 
-    def ask_nodes(self, locations, _nodes):
-        return locations, {NODE.name: self.volumes}
+    def ask_nodes(self, locations, nodes, sources):
+        listings, entries = self.list_nodes(nodes, sources), {}
+        for name in listings:
+            names = [each for each in self.disks[name] if not each.startswith(("/", "anonymous"))]
+            report = json_records.dump(LocalVolumes(tuple(names)))
+            entries[locations.keys.local_volumes(name)] = Entry(report, 0)
+        return replace(locations, entries=entries), listings
+
+    def list_nodes(self, nodes, sources=()):
+        listings = {}
+        for name in {node.name for node in nodes} - self.silent:
+            anonymous = [volume for node, volume in self.held if node == name]
+            for task in (each for each in self.tasks if each["NodeID"] == name):
+                for path, source in task["Sources"].items():
+                    if source.startswith("anonymous"):
+                        anonymous.append(AnonymousVolume(task["ServiceID"], source, path, "id"))
+            disk = self.disks[name]
+            contents: dict[str, Any] = dict.fromkeys(sources, "missing")
+            for each in disk.keys() & {*sources, *(each.volume for each in anonymous)}:
+                contents[each] = "files" if disk[each] else "empty"
+            volumes = tuple(self.volumes)
+            listings[name] = NodeListings("", volumes, (), (), {}, {}, contents, tuple(anonymous))
+        return listings
 
     def unlisted(self, _nodes):
         return []
 
-    def read_engine(self, logins, _network_ids):
-        known = [image for image in logins if image in self.digests]
-        images = {image: {"Descriptor": {"digest": self.digests[image]}} for image in known}
+    def login_ports(self):
+        return set()
+
+    def ask_registries(self, logins):
+        answers = {}
+        for image in logins:
+            found = {"Descriptor": {"digest": self.digests.get(image)}}
+            known = RegistryAnswer(found) if image in self.digests else RegistryAnswer(error="EOF")
+            answers[image] = self.answers.get(image, known)
+        return answers
+
+    def examine_images(self, _nodes, requests, _timeout_s):
+        answers = {}
+        for node in requests.keys() - self.silent:
+            self.examined.append(node)
+            found = {
+                service: self._contents_of(request.image)
+                for service, request in requests[node].items()
+                if request.may_pull or node not in self.unloaded.get(request.image, ())
+            }
+            answers[node] = NodeImages(found, {})
+        return answers
+
+    def read_engine(self, _network_ids):
         files = {kind: tuple(entries) for kind, entries in self.files.items()}
         files["config"] += tuple(self.releases.entries.values())
-        networks = tuple(self.networks)
-        return EngineFacts("key", self.api_version, networks, files, images, self.clock.now())
+        return EngineFacts("key", tuple(self.networks), files, self.clock.now(), ssh_ports=(2222,))
+
+    def make_directories(self, node, paths):
+        self.changes.append([f"mkdir {node.name}:{path}" for path in paths])
+        self.disks[node.name] |= {path: set() for path in paths}
+
+    def hold_volume(self, node, volume):
+        assert volume.volume in self.disks[node.name]
+        self.held = [each for each in self.held if each[1].volume != volume.volume]
+        self.held.append((node.name, replace(volume, is_held=True)))
+
+    def carry_volume(self, node, volume, name, _labels):
+        disk = self.disks[node.name]
+        if name:
+            assert not disk.get(name)
+            assert self.nodes_of(volume.service) == []
+            disk[name], disk[volume.volume] = disk[volume.volume], set()
+        self.held = [each for each in self.held if each[1].volume != volume.volume]
+
+    def run(self, script):
+        for command in script.split(" && "):
+            *options, name = shlex.split(command)[3:]
+            labels = dict(self.nodes[name].labels)
+            for option, label in zip(options[::2], options[1::2], strict=True):
+                key = label.removesuffix("=true")
+                labels.pop(key, None)
+                labels.update({key: "true"} if option == "--label-add" else {})
+            self.nodes[name] = replace(self.nodes[name], labels=labels)
 
     def read_releases(self, stack):
         return self.releases.of(stack)
@@ -112,7 +218,11 @@ class SimulatedSwarm:
         self.changes.append([" ".join(words)])
         for name in words[2:] if words[:2] == ("service", "rm") else ():
             del self.services[name]
-            self.tasks = [task for task in self.tasks if task["ServiceID"] != name]
+            self._remove_tasks(name)
+        if words[:2] == ("service", "scale"):
+            name = words[-1].removesuffix("=0")
+            self.services[name]["Spec"] |= {"Mode": {"Replicated": {"Replicas": 0}}}
+            self._remove_tasks(name)
 
     def send(self, objects, services):
         if self.releases.store(objects):
@@ -138,11 +248,45 @@ class SimulatedSwarm:
         self.services[name] = {"ID": name, "Spec": request.spec, "JobStatus": iteration}
         own = [task for task in self.tasks if task["ServiceID"] == name]
         templates = [SwarmTask(task).template for task in own if not service.is_job]
-        if any(each.is_same_as(service.template, but_for="Placement") for each in templates):
+        allowed = [n.id for n in self.nodes.values() if meets_constraints(service.template, n)]
+        is_placed = all(task["NodeID"] in allowed for task in own)
+        if is_placed and any(
+            it.is_same_as(service.template, but_for="Placement") for it in templates
+        ):
             return
-        self.tasks = [task for task in self.tasks if task not in own]
-        for slot in range(service.replicas):
-            task = {"ID": f"task{next(self.numbers)}", "ServiceID": name, "NodeID": NODE.id}
+        self._remove_tasks(name)
+        # As in a Swarm, a new task need not start where the old one was.
+        allowed.sort(key=lambda node: [task["NodeID"] for task in (*self.tasks, *own)].count(node))
+        for slot in range(len(allowed) if service.is_global else service.replicas):
+            node = allowed[slot % len(allowed)] if allowed else NODE.id
+            task = {"ID": f"task{next(self.numbers)}", "ServiceID": name, "NodeID": node}
             task |= {"Slot": slot + 1, "Spec": service.template.data, **iteration}
             task |= {"DesiredState": "complete" if service.is_job else "running"}
-            self.tasks.append(task | {"Status": {"State": "starting"}})
+            task |= {"Sources": self._mount(service, node), "Status": {"State": "starting"}}
+            self.tasks.append(task)
+
+    def put_with_dockers_client(self, text: str) -> None:
+        """Start the services as they are in the file."""
+        for each in stack_of("shop", yaml.safe_load(text)).services:
+            self._put(ServiceRequest(each.name, each.spec))
+        self.read_swarm()
+
+    def _mount(self, service: SwarmService, node: str) -> dict[str, str]:
+        sources = {}
+        for mount in real_mounts(service, self._contents_of(service.template.image).volumes):
+            source = sources[mount.path] = mount.source or f"anonymous{next(self.numbers)}"
+            is_machines = classify_source(mount) == "machine"
+            assert mount.kind != "bind" or is_machines or source in self.disks[node], "no such path"
+            self.disks[node].setdefault(source, set())
+        return sources
+
+    def _remove_tasks(self, service: str) -> None:
+        held = {volume.volume for _, volume in self.held}
+        for task in [each for each in self.tasks if each["ServiceID"] == service]:
+            self.tasks.remove(task)
+            for source in set(task["Sources"].values()) - held:
+                if source.startswith("anonymous"):
+                    del self.disks[task["NodeID"]][source]
+
+    def _contents_of(self, image: str) -> ImageContents:
+        return self.contents.get(image.partition("@")[0], ImageContents())

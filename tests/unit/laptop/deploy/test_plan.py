@@ -9,8 +9,9 @@ import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy.images import RegistryAnswer
 from nodeagent.laptop.deploy.plan_output import plan_json, plan_lines
-from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
+from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
 RESTARTS, STAYS = "shop_web: update; its tasks restart", "shop_web: update; no task restarts"
 UNCHANGED = "shop_web: unchanged"
@@ -157,6 +158,7 @@ def test_an_image_has_the_name_that_dockers_client_gives_it(written, sent, regis
 
 
 def test_a_new_login_reaches_the_swarm_unless_it_would_restart_a_task(swarm):
+    swarm.digests = {"web:1": OLD}
     placed = web("deploy: {placement: {max_replicas_per_node: 1}}")
     swarm.deploy(web(), logins={"docker.io": "one"})
     assert swarm.deploy(web(), logins={"docker.io": "one"}) == swarm.deploy(web()) == []
@@ -175,6 +177,69 @@ def test_a_login_does_not_follow_an_image_to_another_registry(swarm):
     swarm.deploy(web(), logins={"docker.io": "one"})
     swarm.deploy(web().replace("web:1", "example.com/web:1"), logins={"docker.io": "one"})
     assert swarm.logins == {"shop_web": "e30="}
+
+
+EXPIRED = RegistryAnswer(error="unauthorized: token has expired", is_refused=True)
+
+
+def with_good_login(swarm, keys=""):
+    swarm.digests = {"web:1": OLD}
+    swarm.deploy(web(keys), logins={"docker.io": "good"})
+
+
+def test_an_expired_login_is_an_error_in_the_registrys_words(swarm):
+    with_good_login(swarm)
+    swarm.answers["web:1"] = EXPIRED
+    said = refusal(swarm, web("user: other"), logins={"docker.io": "expired"})
+    assert "docker.io refuses the image web:1: unauthorized: token has expired." in said
+    assert said.endswith("\n  docker login docker.io")
+
+
+@pytest.mark.parametrize(
+    ("answer", "words"),
+    [
+        (RegistryAnswer(error="manifest unknown", is_refused=True), "web:2: manifest unknown"),
+        (RegistryAnswer(error="i/o timeout"), "docker.io does not answer: i/o timeout"),
+    ],
+)
+def test_an_image_that_cannot_be_pulled_is_deployed_only_if_a_node_has_it(swarm, answer, words):
+    with_good_login(swarm)
+    swarm.answers["web:2"], swarm.unloaded["web:2"] = answer, ["alder"]
+    text, logins = web().replace("web:1", "web:2"), {"docker.io": "untested"}
+    assert words in refusal(swarm, text, logins=logins)
+    swarm.unloaded.clear()
+    assert swarm.deploy(text, logins=logins) == [["shop_web"]]
+    assert swarm.logins == {"shop_web": "good"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "answer"), [("pull_policy: missing", EXPIRED), ("", RegistryAnswer(error="EOF"))]
+)
+def test_a_login_that_was_not_accepted_replaces_none(swarm, keys, answer):
+    with_good_login(swarm, keys)
+    swarm.answers["web:1"] = answer
+    assert swarm.deploy(web(keys), logins={"docker.io": "expired"}) == []
+    swarm.deploy(web(f"user: other, {keys}"), logins={"docker.io": "expired"})
+    assert swarm.logins == {"shop_web": "good"}
+
+
+def test_a_public_image_is_pulled_without_the_login_that_its_registry_refuses(swarm):
+    with_good_login(swarm)
+    swarm.answers["web:1"] = RegistryAnswer({"Descriptor": {"digest": NEW}}, login_error="denied")
+    swarm.deploy(web(), logins={"docker.io": "good"})
+    assert "Warning: docker.io refuses your login, which is not used: denied" in swarm.said
+    assert swarm.logins == {"shop_web": "e30="}
+    assert swarm.deploy(web(), logins={"docker.io": "good"}) == []
+
+
+def test_no_node_is_asked_again_about_the_same_digest(swarm):
+    with_good_login(swarm)
+    assert swarm.examined == ["alder"]
+    swarm.deploy(web("user: other"))
+    assert swarm.examined == []
+    swarm.digests["web:1"] = NEW
+    swarm.deploy(web("user: other"))
+    assert swarm.examined == ["alder"]
 
 
 # -- States that need an update without an edit
@@ -248,9 +313,13 @@ REFUSALS: dict[str, Any] = {
     "from replicated to global": web("deploy: {mode: global}"),
     "cannot change the secret own": web("", "secrets: {word: {name: own, content: other}}"),
     "other `driver_opts`": web(MOUNT, NFS % "new"),
+    "port 2222/tcp for SSH": web("ports: ['2222:22']"),
+    "need 302 addresses, and it has 253": web("deploy: {replicas: 300}"),
     "blog_web publishes the port 81/tcp": web("ports: [81:80]"),
     "demo f --prune": web("ports: [80:80]").replace("{web:", "{renamed:"),
-    "`subpath` needs Docker 26": web(MOUNT.replace("/data}", "/data, volume: {subpath: a}}")),
+    "`subpath` needs Docker 26.1, and alder has 26.0.2": web(
+        MOUNT.replace("/data}", "/data, volume: {subpath: a}}")
+    ),
 }
 
 
@@ -263,7 +332,7 @@ def test_what_an_engine_cannot_do_is_refused_before_any_change(swarm, words):
     swarm.networks.append({"Id": "1", "Name": "proxy", "Scope": "swarm", **subnet})
     swarm.networks.append({"Id": "2", "Name": "left", "Scope": "local", "Driver": "bridge"})
     swarm.volumes.append({"Name": "shop_data", "Driver": "local", "Options": {"device": ":/old"}})
-    swarm.api_version = "1.41"
+    swarm.set_engine("alder", "26.0.2")
     said = refusal(swarm, REFUSALS[words])
     assert words in said
     assert "hush" not in said
@@ -277,11 +346,18 @@ def test_one_command_removes_all_services_whose_mode_changes(swarm):
     assert said.count("docker service rm") == 1
 
 
-def test_a_field_that_the_engine_would_drop_gets_a_warning_and_is_no_change(swarm):
-    swarm.deploy(web())
-    swarm.api_version = "1.41"
-    assert swarm.deploy(web("security_opt: [no-new-privileges]")) == []
-    assert "security_opt has no effect, because it needs Docker 25" in str(swarm.said)
+@pytest.mark.parametrize(
+    ("old", "is_refused"), [("alder", True), ("birch", True), ("cedar", False)]
+)
+def test_a_field_that_a_manager_or_the_tasks_node_would_drop_is_refused(old, is_refused):
+    swarm = SimulatedSwarm(*WORKERS)
+    swarm.set_engine(old, "20.10.24+dfsg1")
+    placed = "deploy: {placement: {constraints: [node.hostname==birch]}}"
+    text = web(f"security_opt: [no-new-privileges], {placed}")
+    if is_refused:
+        assert f"needs Docker 25.0, and {old} has 20.10.24" in refusal(swarm, text)
+    else:
+        assert swarm.deploy(text)[-1] == ["shop_web"]
 
 
 def test_a_stack_is_not_renamed_by_a_variable_that_0_5_0_ignored(swarm):
@@ -295,12 +371,3 @@ def test_a_service_of_an_inactive_profile_is_not_pruned(swarm):
     text = "services: {web: {image: a}, debug: {image: b, profiles: [PROFILES]}}"
     swarm.deploy(text.replace("PROFILES", ""))
     assert swarm.deploy(text, prune=True) == []
-
-
-def test_a_merge_that_differs_from_0_5_0_does_not_exchange_a_volume(swarm):
-    base = web(f"{MOUNT}, deploy: {{mode: global}}", "volumes: {data: {name: production}}")
-    running = {"overrides": ["volumes: {data: {name: !reset }}"]}
-    [change] = swarm.plan(base, **running).services
-    swarm.services["shop_web"] = {"ID": "shop_web", "Spec": change.spec}
-    assert "write `name: !reset`" in refusal(swarm, base, overrides=["volumes: {data: {}}"])
-    assert lines_for(swarm, base, **running) == [UNCHANGED]

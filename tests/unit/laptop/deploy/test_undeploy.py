@@ -66,7 +66,7 @@ class Cluster(SimulatedSwarm):
         ]
         self.backups, self.failing = 0, ""
 
-    def list_nodes(self, _nodes):
+    def list_nodes(self, _nodes, _sources=()):
         mounts = [{"Type": "volume", "Name": "shop_in_container"}]
         container = {"Names": ["/tool"], "State": "exited", "Mounts": mounts}
         return {NODE.name: NodeListings("", tuple(self.volumes), (container,), (), {}, {})}

@@ -109,7 +109,12 @@ def test_new_volumes_are_spread_unless_a_service_connects_them():
 
 
 @pytest.mark.parametrize(
-    "deploy", [{"mode": "global"}, {"replicas": 2}, {"labels": {"nodeagent.disposable": "true"}}]
+    "deploy",
+    [
+        {"mode": "global"},
+        {"replicas": 2, "placement": {"max_replicas_per_node": 1}},
+        {"labels": {"nodeagent.disposable": "true"}},
+    ],
 )
 def test_other_services_are_not_pinned(deploy):
     made = plan({"db": entry(**deploy)})

@@ -1,0 +1,135 @@
+"""Refuses what this cluster cannot provide: a newer Engine, one of its own ports, more addresses.
+
+The Swarm would accept each of these without an error. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.quantities import version_numbers
+from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.refusal import Refusal
+from nodeagent.laptop.deploy.specs import NetworkSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.translate.ports import node_port_user
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+
+#: An older Engine drops these fields of a container's spec without a word: the path, the key in the
+#: file, and the first Engine that has it in a Swarm (moby's API changelog and release notes).
+_NEWER_FIELDS = (
+    ("Healthcheck.StartInterval", "healthcheck.start_interval", "25.0"),
+    ("Privileges.NoNewPrivileges", "security_opt: no-new-privileges", "25.0"),
+    ("Privileges.Seccomp", "security_opt: seccomp", "25.0"),
+    ("Privileges.AppArmor", "security_opt: apparmor", "25.0"),
+    ("Mounts.BindOptions.ReadOnlyNonRecursive", "bind.recursive", "25.0"),
+    ("Mounts.BindOptions.ReadOnlyForceRecursive", "bind.recursive", "25.0"),
+    ("Mounts.BindOptions.NonRecursive", "bind.recursive", "25.0"),
+    ("Mounts.VolumeOptions.Subpath", "subpath", "26.1"),
+    ("Mounts.TmpfsOptions.Options", "the option exec of tmpfs", "27.0"),
+    ("OomScoreAdj", "oom_score_adj", "27.0"),
+)
+_RESERVED_ADDRESSES = 3  # of a subnet: its own, the gateway's, and that for broadcasts
+
+
+def refuse_limits(
+    stack: StackSpecs, seen: Observation, nodes: Mapping[str, Sequence[SwarmNode]]
+) -> Iterator[Refusal]:
+    """`nodes` are those on which each service may run."""
+    for wanted in stack.services:
+        yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()))
+        yield from _refuse_nodes_ports(wanted, seen)
+    for network in stack.networks:
+        yield from _refuse_full_network(network, stack, seen)
+
+
+# -- Engines
+
+
+def _refuse_newer_fields(
+    wanted: ServiceSpec, seen: Observation, nodes: Sequence[SwarmNode]
+) -> Iterator[Refusal]:
+    """Any manager may store the spec, and the task's node has to understand it too."""
+    managers = [node for node in seen.swarm.nodes if node.role == "manager"]
+    container = wanted.service.template.container
+    needed = {key: engine for path, key, engine in _NEWER_FIELDS if _is_set(container, path)}
+    for key, engine in needed.items():
+        old = [node for node in (*managers, *nodes) if _is_older(node, engine)]
+        if old:
+            version = old[0].description.engine_version
+            message = f"`{key}` needs Docker {engine}, and {old[0].name} has {version}"
+            yield Refusal(wanted.problem(message), ["Upgrade Docker on the nodes, or remove it."])
+
+
+def _is_set(value: Any, path: str) -> bool:
+    if isinstance(value, list):
+        return any(_is_set(each, path) for each in value)
+    key, _, rest = path.partition(".")
+    return bool(value.get(key)) and (not rest or _is_set(value[key], rest))
+
+
+def _is_older(node: SwarmNode, engine: str) -> bool:
+    own = version_numbers(node.description.engine_version)[:2]
+    return node.state != "down" and bool(own) and own < version_numbers(engine)
+
+
+# -- Ports
+
+
+def _refuse_nodes_ports(wanted: ServiceSpec, seen: Observation) -> Iterator[Refusal]:
+    """A published port takes the node's own: Docker's rules come before any listener."""
+    for port in wanted.service.ports:
+        purpose = node_port_user(port.published, port.protocol, seen.engine.consul_offset)
+        if port.published in seen.ssh_ports and port.protocol == "tcp":
+            purpose = "SSH"
+        if purpose:
+            message = f"the nodes need the port {port.published}/{port.protocol} for {purpose}"
+            yield Refusal(wanted.problem(message), ["Publish another port."])
+
+
+# -- Addresses
+
+
+def _refuse_full_network(
+    network: NetworkSpec, stack: StackSpecs, seen: Observation
+) -> Iterator[Refusal]:
+    """The Swarm would leave the surplus tasks in the state `new`, without a reason."""
+    present = next((each for each in seen.engine.networks if each["Name"] == network.name), None)
+    described = present or network.spec
+    if described is None or described.get("Driver") != "overlay":
+        return
+    names = {network.name, (present or {}).get("Id")}
+    before = [each for each in seen.swarm.services if _is_attached(each, names)]
+    after = [each for each in before if each.name not in stack.by_name]
+    after += [each.service for each in stack.services if _is_attached(each.service, names)]
+    node_count = len(seen.swarm.ready_ids)
+    needed, room = _addresses(after, node_count), _room(described, seen.engine.subnet_size)
+    if needed > max(room, _addresses(before, node_count)):
+        message = f"its services need {needed} addresses, and it has {room}"
+        prefix = 32 - (2 * needed).bit_length()
+        edit = f"`ipam: {{config: [{{subnet: 10.200.0.0/{prefix}}}]}}`"
+        advice = f"Write fewer replicas; or give the network {'a new `name` and ' * bool(present)}"
+        problem = network.place.problem(f"network {network.key}", message)
+        yield Refusal(problem, [f"{advice}a larger subnet, such as {edit}."])
+
+
+def _is_attached(service: SwarmService, names: Iterable[str | None]) -> bool:
+    return any(network.network_id in names for network in service.networks)
+
+
+def _addresses(services: Sequence[SwarmService], node_count: int) -> int:
+    """Each task has one, each virtual IP, and each node with a task, for its load balancer."""
+    tasks = sum(node_count if each.is_global else each.replicas for each in services)
+    virtual_ips = sum(each.endpoint_mode == "vip" for each in services)
+    return tasks + virtual_ips + min(tasks, node_count)
+
+
+def _room(network: JsonObject, default_prefix: int) -> int:
+    pools = nested_object(network, "IPAM").get("Config") or ()
+    ranges = [each.get("IPRange") or each.get("Subnet") for each in pools]
+    sizes = [ipaddress.ip_network(each, strict=False).num_addresses for each in ranges if each]
+    return sum(size - _RESERVED_ADDRESSES for size in sizes or [2 ** (32 - default_prefix)])

@@ -1,0 +1,296 @@
+"""Compares the data that each service uses now with the data that it would start on.
+
+The files of an anonymous volume are carried over into the named volume that replaces it. Any other
+difference is a switch, which needs the user's word. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field
+from functools import cached_property
+from pathlib import PurePosixPath
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy.anonymous_volumes import volume_name
+from nodeagent.laptop.deploy.images import Image
+from nodeagent.laptop.deploy.target import AnonymousVolume, NodeListings
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.volumes.judge import VolumeFacts
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import (
+    anonymous_mounts,
+    classify,
+    classify_source,
+    real_mounts,
+    writes_to,
+)
+from nodeagent.shared.volumes.writers import directory_of
+
+
+@frozen_dataclass
+class Carry:
+    """Moves the files of an anonymous volume to a named one, while its service is stopped."""
+
+    node: SwarmNode
+    volume: AnonymousVolume
+    destination: str = ""  # "": an interrupted deployment holds the volume, and it is released
+    labels: Mapping[str, str] = field(default_factory=dict)  # of the destination
+
+
+@frozen_dataclass
+class Switch:
+    """A path at which a service would find other files than it does now."""
+
+    service: SwarmService
+    path: str
+    before: Mount  # at that path or above it
+    after: Mount | None
+    unasked: str = ""  # the node that has the anonymous volume, if it cannot be reached
+
+
+@frozen_dataclass
+class DataComparison:
+    """Compares the services of one stack file with those that run."""
+
+    services: Sequence[SwarmService]
+    left_over: Sequence[SwarmService]  # no longer in the file
+    images: Mapping[str, Image]
+    facts: Mapping[str, VolumeFacts]
+    locations: Locations
+    listings: Mapping[str, NodeListings]
+    pinned: Mapping[str, Collection[str]]  # the volumes that have one live copy, by the service
+
+    @property
+    def carries(self) -> list[Carry]:
+        return [each for each in self._of_anonymous_volumes if isinstance(each, Carry)]
+
+    @property
+    def switches(self) -> list[Switch]:
+        found = [each for each in self._of_anonymous_volumes if isinstance(each, Switch)]
+        for service in self.services:
+            found += self._beyond_reach(service)
+            for earlier in self._predecessors(service):
+                found += self._of_named_mounts(service, earlier)
+        return found
+
+    # -- Named volumes and bind mounts
+
+    def _predecessors(self, service: SwarmService) -> list[SwarmService]:
+        """A new service that has the image of one which has left the file is a renamed one."""
+        if present := self.locations.swarm.by_name.get(service.name):
+            return [present]
+        program = images.repository_of(service.template.image)
+        return [
+            each for each in self.left_over if images.repository_of(each.template.image) == program
+        ]
+
+    def _of_named_mounts(self, service: SwarmService, earlier: SwarmService) -> Iterator[Switch]:
+        old = real_mounts(earlier, self._image_volumes(earlier, service))
+        new = real_mounts(service, self._new_image_volumes(service))
+        kept = [mount for mount in old if self._has_data(earlier, mount)]
+        added = [mount for mount in new if self._is_lasting(service, mount)]
+        reported: list[Mount] = []
+        for path in dict.fromkeys(mount.path for mount in (*kept, *added)):
+            before, after = _covering(old, path), _covering(new, path)
+            if before is None or before not in kept or before in reported:
+                continue
+            if not self._is_meant(service, earlier, path, before, after):
+                reported.append(before)
+                yield Switch(service, path, before, after)
+
+    def _is_meant(
+        self,
+        service: SwarmService,
+        earlier: SwarmService,
+        path: str,
+        before: Mount,
+        after: Mount | None,
+    ) -> bool:
+        """Whether the service finds the same files at a path, or the file shows where they went."""
+        if after and after.source and _place(before, path) == _place(after, path):
+            return True
+        if after and after.is_anonymous:  # it has opted out of the name that it was given
+            return before.source == volume_name(earlier, path) and after.path == path
+        is_mounted = any(mount.source == before.source for mount in service.template.mounts)
+        if after and after.source == before.source:
+            return after.subpath == before.subpath
+        if earlier.name != service.name:
+            is_used = any(_mounts(each, before.source) for each in self.services)
+            return is_used or after is None or after.path != before.path
+        if after and after.source:
+            return False
+        return is_mounted or before.is_read_only or self._has_new_writer(before.data_name)
+
+    def _has_new_writer(self, name: str) -> bool:
+        present = self.locations.swarm.by_name
+        return any(
+            writes_to(each, name)
+            and not (each.name in present and writes_to(present[each.name], name))
+            for each in self.services
+        )
+
+    def _has_data(self, service: SwarmService, mount: Mount) -> bool:
+        """A volume that was never created has none, as after a first deployment that failed."""
+        kind = classify(service, mount, self.locations.shared)
+        volume = self.facts.get(mount.data_name)
+        is_absent = kind == "data" and volume is not None and volume.status == "new"
+        is_input = mount.kind == "bind" and mount.is_read_only
+        return bool(mount.source) and kind in ("data", "shared") and not (is_absent or is_input)
+
+    def _is_lasting(self, service: SwarmService, mount: Mount) -> bool:
+        is_data = classify(service, mount, self.locations.shared) in ("data", "shared")
+        return is_data and bool(mount.source)
+
+    def _new_image_volumes(self, service: SwarmService) -> Sequence[str]:
+        contents = self.images[service.name].contents if service.name in self.images else None
+        return contents.volumes if contents else ()
+
+    def _image_volumes(self, present: SwarmService, successor: SwarmService) -> Sequence[str]:
+        """Without a record, a running image is assumed to declare what its successor does."""
+        declared = images.declared_volumes(present)
+        if declared is not None:
+            return declared
+        seen = [volume.target for _, volume in self._anonymous.get(present.name, ())]
+        return [*seen, *self._new_image_volumes(successor)]
+
+    # -- Anonymous volumes
+
+    @cached_property
+    def _anonymous(self) -> dict[str, list[tuple[SwarmNode, AnonymousVolume]]]:
+        return anonymous_volumes_by_service(self.locations.swarm.nodes, self.listings)
+
+    @cached_property
+    def _of_anonymous_volumes(self) -> list[Carry | Switch]:
+        found: list[Carry | Switch] = []
+        for service in self.services:
+            own = self._anonymous.get(service.name, [])
+            for path in dict.fromkeys(volume.target for _, volume in own):
+                at_path = [Carry(node, volume) for node, volume in own if volume.target == path]
+                found += self._plan_path(service, path, at_path, found)
+        return found
+
+    def _plan_path(
+        self,
+        service: SwarmService,
+        path: str,
+        volumes: Sequence[Carry],
+        planned: Sequence[Carry | Switch],
+    ) -> Iterator[Carry | Switch]:
+        """Decide for the anonymous volumes that the tasks of a service have at one path."""
+        present = self.locations.swarm.by_name.get(service.name, service)
+        before = next(each for each in real_mounts(present, [path]) if each.path == path)
+        after = _covering(real_mounts(service, self._new_image_volumes(service)), path)
+        is_opted_out = (
+            after is not None and after.is_anonymous and not anonymous_data(service, path)
+        )
+        with_files = [each for each in volumes if self._has_files(each.node, each.volume.volume)]
+        # A running task may still write its first file.
+        sources = with_files or [each for each in volumes if not each.volume.is_held]
+        if classify(present, before) != "data" or is_opted_out or service.is_job:
+            sources = []
+        elif after and self._can_carry(service, after, sources, planned):
+            for each in sources:
+                yield Carry(each.node, each.volume, after.source, after.volume_labels)
+        else:
+            sources = []
+            if with_files:
+                yield Switch(service, path, Mount({"Type": "volume", "Target": path}), after)
+        yield from (each for each in volumes if each.volume.is_held and each not in sources)
+
+    def _can_carry(
+        self,
+        service: SwarmService,
+        destination: Mount,
+        sources: Sequence[Carry],
+        planned: Sequence[Carry | Switch],
+    ) -> bool:
+        """Whether each source has a destination of its own, on its node and without files."""
+        name, nodes = destination.source, [each.node for each in sources]
+        is_plain = not (destination.driver_options or destination.subpath or "{{" in name)
+        is_volume = destination.kind == "volume" and bool(name) and is_plain
+        if not is_volume or classify_source(destination, self.locations.shared) != "data":
+            return False
+        if any(each.volume.target != destination.path for each in sources):
+            return False
+        if any(isinstance(each, Carry) and each.destination == name for each in planned):
+            return False
+        if any(each.name != service.name for each in self.locations.mounted_by.get(name, ())):
+            return False
+        if len({node.id for node in nodes}) < len(nodes):
+            return False
+        if name in self.pinned[service.name]:
+            volume = self.facts[name]
+            is_elsewhere = volume.status != "new" and list(volume.homes) != nodes
+            if len(nodes) > 1 or is_elsewhere:
+                return False
+        return not any(self._has_files(node, name) for node in nodes)
+
+    def _has_files(self, node: SwarmNode, name: str) -> bool:
+        return self.listings[node.name].contents.get(name) == "files"
+
+    def _beyond_reach(self, service: SwarmService) -> Iterator[Switch]:
+        """Yield the anonymous volumes of tasks whose nodes have not answered."""
+        swarm = self.locations.swarm
+        present = swarm.by_name.get(service.name)
+        if present is None or service.is_job:
+            return
+        unasked = [node.name for node in swarm.nodes_of(present) if node.name not in self.listings]
+        new = real_mounts(service, self._new_image_volumes(service))
+        for mount in anonymous_mounts(present, self._image_volumes(present, service)):
+            after = _covering(new, mount.path)
+            is_opted_out = after and after.is_anonymous and not anonymous_data(service, mount.path)
+            if unasked and not is_opted_out:
+                yield Switch(service, mount.path, mount, after, unasked[0])
+
+
+def anonymous_volumes_by_service(
+    nodes: Sequence[SwarmNode], listings: Mapping[str, NodeListings]
+) -> dict[str, list[tuple[SwarmNode, AnonymousVolume]]]:
+    """Return each volume once, although a task and a container of ours may both have it."""
+    found: dict[str, list[tuple[SwarmNode, AnonymousVolume]]] = {}
+    for node in (each for each in nodes if each.state == "ready" and each.name in listings):
+        held_last = sorted(listings[node.name].anonymous, key=lambda each: each.is_held)
+        for volume in {each.volume: each for each in held_last}.values():
+            found.setdefault(volume.service, []).append((node, volume))
+    return found
+
+
+def lost_by_removal(
+    services: Sequence[SwarmService],
+    nodes: Sequence[SwarmNode],
+    listings: Mapping[str, NodeListings],
+) -> Iterator[tuple[SwarmService, str]]:
+    """Yield each service whose removal would delete data in an anonymous volume, with its path."""
+    by_service = anonymous_volumes_by_service(nodes, listings)
+    for service in services:
+        for node, volume in by_service.get(service.name, ()):
+            has_files = listings[node.name].contents.get(volume.volume) == "files"
+            if has_files and anonymous_data(service, volume.target):
+                yield service, volume.target
+                break
+
+
+def anonymous_data(service: SwarmService, path: str) -> bool:
+    """Whether an anonymous volume that a service has at this path is data."""
+    return any(mount.path == path for mount in anonymous_mounts(service, [path]))
+
+
+def _covering(mounts: Sequence[Mount], path: str) -> Mount | None:
+    """Return the mount in which a container finds a path."""
+    above = [mount for mount in mounts if PurePosixPath(path).is_relative_to(mount.path)]
+    return max(above, key=lambda mount: len(mount.path), default=None)
+
+
+def _place(mount: Mount, path: str) -> str:
+    """Return where a path of a container is: in a volume, or on the node."""
+    directory = directory_of(mount.source, mount.driver_options, {})
+    inner = posixpath.relpath(path, mount.path)
+    return posixpath.normpath(posixpath.join(directory, mount.subpath, inner))
+
+
+def _mounts(service: SwarmService, source: str) -> bool:
+    return any(mount.source == source for mount in service.template.mounts)
