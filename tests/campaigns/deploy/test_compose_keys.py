@@ -25,7 +25,6 @@ services:
     shm_size: 8m
     tmpfs: ["/scratch:size=1m,mode=750"]
     environment: {{FORMAT: "{{{{ .Name }}}}"}}
-    ports: ["127.0.0.1:8080:80"]
     volumes:
       - ./run.sh:/usr/bin/greet:ro
       - ./key.pem:/etc/key.pem

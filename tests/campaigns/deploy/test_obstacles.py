@@ -171,7 +171,7 @@ def test_a_plan_a_refusal_and_a_failure_fit_80_columns(site):
         return screen.words
 
     def write(*keys, word="one"):
-        web = service("secrets: [a_long_name_for_the_database_password], privileged: true", *keys)
+        web = service("secrets: [a_long_name_for_the_database_password], expose: [80]", *keys)
         top = f"secrets: {{a_long_name_for_the_database_password: {{content: {word}}}}}"
         site.write("screen", {"web": web, "worker": service("depends_on: [web]", *keys)}, top)
 

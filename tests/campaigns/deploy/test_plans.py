@@ -53,7 +53,7 @@ KEPT = {
     "{type: volume, source: more, target: /m, volume: {nocopy: true}}]",
     "private": PRIVATE,
     "job": "command: 'true', deploy: {mode: replicated-job, restart_policy: {condition: none}}",
-    "ignored": "restart: always, expose: [80], depends_on: [plain], privileged: true",
+    "ignored": "restart: always, expose: [80], depends_on: [plain]",
 }
 #: It ignores these.
 NOW_APPLIED = {

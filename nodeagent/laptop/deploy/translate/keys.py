@@ -153,7 +153,7 @@ _SERVICE = {
         _refused("a Swarm has no hooks", "run the command in the entrypoint, or as a job"),
     ),
     "provider": _refused("a Swarm runs only containers", "write an image instead"),
-    "runtime": _refused("tasks use their node's default runtime", default="runc"),
+    "runtime": _refused("tasks use their node's default runtime", _OUTSIDE, default="runc"),
     "storage_opt": _optional("a Swarm cannot pass options to the storage driver"),
     "use_api_socket": _refused(
         "a Swarm cannot pass on your Docker login", "mount /var/run/docker.sock instead"
