@@ -46,14 +46,9 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import (
-    ClusterView,
-    Disruption,
-    LocalData,
-    Objection,
-    objection,
-)
+from nodeagent.shared.disruption import ClusterView, Disruption, Objection, objection
 from nodeagent.shared.records import swarm_records
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.spec.cluster_secrets import ServerSecrets, load
 from nodeagent.spec.spec import NodeSpec
 

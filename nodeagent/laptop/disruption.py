@@ -7,7 +7,7 @@ It reads the state directly from Docker and Consul, and applies the agent's rule
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.errors import HostError, RefusedError
@@ -19,12 +19,19 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmTask
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared import disruption
 from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption
+from nodeagent.shared.records.volume_records import AnonymousVolume
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.anonymous import find_written
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import SharedStorage
 
 CLUSTER_SCRIPT = script_for(on_node.cluster_state)
 STORAGE_SCRIPT = script_for(on_node.storage)
+_SEARCH_TIMEOUT_S = 30.0  # for one volume
 _VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
 _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 
@@ -46,6 +53,7 @@ class ServersReport(node_state.SwarmReport):
 class StorageReport:
     mounts: str
     volumes: tuple[JsonObject, ...]
+    containers: tuple[JsonObject, ...] = ()
 
 
 def check(
@@ -63,17 +71,13 @@ def check(
     alive = report.alive_members
     names = {machine: _node_name(machine, alive, swarm.nodes) for machine, _ in planned}
 
-    with_data = {each.node for each in disruption.find_local_data(swarm, {})}
-    shared = {
-        name: _read_shared_storage(cluster, machine)
-        for machine, name in names.items()
-        if name in with_data and not is_forced
-    }
+    stopped = {names[machine] for machine, kind in planned if kind in disruption.ENDS_TASKS}
+    machines = {_node_name(each, alive, swarm.nodes): each for each in (*cluster.machines, *names)}
     view = ClusterView.of(
         voters=_VOTER.findall(report.peers),
         alive=alive,
         nodes=swarm.nodes,
-        local_data=disruption.find_local_data(swarm, shared),
+        local_data=() if is_forced else _find_data(cluster, swarm, stopped, machines),
     )
     named = [(names[machine], each) for machine, each in planned]
     _refuse(view, named, str(cluster.directory.path), is_forced=is_forced)
@@ -85,12 +89,12 @@ def _refuse(
 ) -> None:
     """Raise RefusedError for the first quorum at risk, or else for all services together."""
     objections = [disruption.objection(view, *each, is_forced=is_forced) for each in planned]
-    at_risk: list[disruption.LocalData] = []
+    at_risk: list[LocalData] = []
     for objection in filter(None, objections):
         if not objection.local_data:
             raise RefusedError(objection.describe(FORCE_ADVICE))
         at_risk += objection.local_data
-    if objection_to_all := disruption.data_objection(list(dict.fromkeys(at_risk))):
+    if objection_to_all := disruption.data_objection(list(dict.fromkeys(at_risk)), view.local_data):
         raise RefusedError(objection_to_all.describe(FORCE_ADVICE, directory))
 
 
@@ -125,10 +129,48 @@ def read_storage(cluster: RemoteCluster, machine: Target) -> StorageReport:
     return node_state.read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
 
 
-def _read_shared_storage(cluster: RemoteCluster, machine: Target) -> SharedStorage:
-    """Return the machine's shared storage. If that is unknown, all its data counts as local."""
+def _find_data(
+    cluster: RemoteCluster, swarm: SwarmListing, stopped: set[str], machines: Mapping[str, Target]
+) -> list[LocalData]:
+    """Return the data that is at risk, after asking the nodes whose tasks would be stopped."""
+    shared: dict[str, SharedStorage] = {}
+    anonymous: dict[str, Sequence[AnonymousVolume]] = {}
+
+    def ask(tasks: Iterable[SwarmTask]) -> None:
+        names = {swarm.node_of(each).name for each in tasks if each.has_container}
+        asked = {machines[name]: name for name in sorted(names & machines.keys() - shared.keys())}
+        answers = cluster.on_each(lambda machine: _read_data(cluster, machine), list(asked))
+        for machine, answer in answers.items():
+            if not isinstance(answer, HostError):  # otherwise all its data counts as local
+                shared[asked[machine]], anonymous[asked[machine]] = answer
+
+    ready = [task for task in swarm.tasks if task.node_id in swarm.ready_ids]
+    ask(task for task in ready if swarm.node_of(task).name in stopped)
+    # The advice for such a service has to cover its tasks on the other nodes too.
+    services = {each.service for each in disruption.find_anonymous_data(swarm, anonymous)}
+    ask(task for task in ready if swarm.service_of(task).name in services)
+    return [
+        *disruption.find_local_data(swarm, shared),
+        *disruption.find_anonymous_data(swarm, anonymous),
+    ]
+
+
+def _read_data(
+    cluster: RemoteCluster, machine: Target
+) -> tuple[SharedStorage, Sequence[AnonymousVolume]]:
+    """Return a machine's shared storage, and its anonymous volumes with data; raises HostError."""
+
+    def search(command: Sequence[str]) -> bool:
+        try:
+            answer = cluster.shell.call(machine.ssh, '"$@"', *command, timeout_s=_SEARCH_TIMEOUT_S)
+        except HostError:
+            return True  # it may have data
+        return bool(answer.output or answer.exit_code)
+
+    report = read_storage(cluster, machine)
     try:
-        report = read_storage(cluster, machine)
-        return SharedStorage.find(report.mounts, report.volumes)
-    except (HostError, KeyError, TypeError, AttributeError):
-        return SharedStorage()
+        volumes = {each.name: each for each in map(Volume, report.volumes)}
+        written = find_written(map(ListedContainer, report.containers), volumes, search)
+        return SharedStorage.find(report.mounts, report.volumes), written
+    except (KeyError, TypeError, AttributeError) as error:
+        raise HostError("inspect", machine.name, "unclear answer") from error

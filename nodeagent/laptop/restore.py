@@ -290,6 +290,7 @@ class ClusterRestore:
         if reasons := [ambiguity.reason for each in whole for ambiguity in each.ambiguities]:
             raise RefusedError(choice.refusal(reasons, chooser.options(whole), self.command))
         yield from restore_list.plan_lines(each.restore for each in whole)
+        yield from choice.left_out_lines(whole)
         for each in whole:
             yield from (f"With --at, you can restore {option.purpose}." for option in each.skipped)
         if not source.selection.at and any(each.taken_at > end for each in stored.volumes):

@@ -4,29 +4,33 @@ The agent and the commands, on a node or on your computer, all call `objection`.
 reasons: a quorum would be lost, or a service could start away from its data.
 
 A task that is stopped, by a drain or with its Engine, is rescheduled on any suitable node. There it
-finds an empty volume, and nothing reports that as an error.
+finds an empty volume, and nothing reports that as an error. A new task's anonymous volumes are
+empty on every node.
 """
 
 from __future__ import annotations
 
-import shlex
 import textwrap
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Literal
 
+from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records.kv_keys import KvKeys, Name
-from nodeagent.shared.records.volume_records import location_label
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import AnonymousVolume, LocalVolumes, location_label
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes import carry_advice, pins
+from nodeagent.shared.volumes.anonymous import is_data_of
 from nodeagent.shared.volumes.judge import find_live_copy
+from nodeagent.shared.volumes.local_data import AnonymousData, LocalData, quoted_command
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     DISPOSABLE_LABEL,
@@ -37,7 +41,7 @@ from nodeagent.shared.volumes.mounts import (
 
 #: What would be done to a node. `demote` turns a server into a worker, and its tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
-_ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
+ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
 _ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
 MIN_REDUNDANT_SERVERS = 3  # with fewer, every restart loses the quorum, so waiting does not help
 FORCE_ADVICE = "To continue anyway, add --force."
@@ -46,51 +50,6 @@ _MAX_SERVICES = 5  # in one sentence
 _COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
 Voters = Mapping[str, bool]  # the members of one quorum by name, and whether each answers
-
-
-@frozen_dataclass
-class Pinning:
-    """How to pin a service's tasks to their current nodes, without restarting any of them."""
-
-    commands: tuple[str, ...]  # to run on a server
-    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
-
-
-@frozen_dataclass
-class LocalData:
-    """A service that could start away from its data. It holds only names, as workers read it."""
-
-    service: Name
-    node: Name  # where the service has data
-    hostnames: tuple[Name, ...]  # of each task's node, spelled as a constraint needs it
-    label: Name = ""  # the node label that records where its volume is
-    other_node: Name = ""  # another node on which it could run
-    lacks_limit: bool = False  # once it is pinned, scaling it up would start a second writer
-
-    @property
-    def pinning(self) -> Pinning | None:
-        """How to pin the service; None if its nodes run different numbers of its tasks."""
-        tasks_by_node = Counter(self.hostnames)
-        if len(set(tasks_by_node.values())) != 1:
-            return None
-        update = ("docker", "service", "update", "--detach", "--constraint-add")
-        if len(tasks_by_node) == 1:
-            constraint = f"node.hostname=={self.hostnames[0]}"
-            if self.label:
-                constraint = f"node.labels.{self.label}==true"
-            options = [pins.LIMIT_OPTION] if self.lacks_limit else []
-            stack_line = _placement(constraint, ", max_replicas_per_node: 1" if options else "")
-            return Pinning((_command(*update, constraint, *options, self.service),), stack_line)
-        label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
-        commands = [
-            _command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
-            for hostname in tasks_by_node
-        ]
-        constraint = f"node.labels.{label}==true"
-        commands.append(
-            _command(*update, constraint, f"--replicas-max-per-node={limit}", self.service)
-        )
-        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
 
 
 @frozen_dataclass
@@ -128,6 +87,8 @@ class Objection:
     code: Literal["quorum-at-risk", "local-data"]
     message: str
     local_data: tuple[LocalData, ...] = ()
+    # The same services' anonymous volumes on other nodes, which the advice must not lose.
+    elsewhere: tuple[LocalData, ...] = ()
 
     @property
     def fix(self) -> str:
@@ -149,21 +110,34 @@ class Objection:
         if not self.local_data:
             return f"{self.message}: {self.fix}"
         lines = textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)
-        for each in self._by_service:
-            lines += _advice(each)
+        for entries in self._by_service:
+            lines += _advice(entries)
+            each = entries[0]
             if directory and each.other_node:
-                move = _command("nodeagent", "move", directory, each.service, each.other_node)
+                move = quoted_command("nodeagent", "move", directory, each.service, each.other_node)
                 lines += ["Or move it to another node with its data:", f"  {move}"]
         lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
         return "\n".join([*lines, force_advice])
 
     @property
-    def _by_service(self) -> Iterable[LocalData]:
-        return {each.service: each for each in self.local_data}.values()
+    def _by_service(self) -> list[list[LocalData]]:
+        return by_service([*self.local_data, *self.elsewhere])
 
 
-def _advice(data: LocalData) -> list[str]:
+def by_service(local_data: Iterable[LocalData]) -> list[list[LocalData]]:
+    """Group entries by service. Anonymous volumes take precedence: their fix pins the service."""
+    groups: dict[str, list[LocalData]] = {}
+    for each in dict.fromkeys(local_data):
+        groups.setdefault(each.service, []).append(each)
+    return [[each for each in group if each.anonymous] or group for group in groups.values()]
+
+
+def _advice(entries: Sequence[LocalData]) -> list[str]:
     """Return the lines that say how to keep a service with its data."""
+    data = entries[0]
+    if data.anonymous:
+        commands = [f"  {each}" for each in carry_advice.commands(entries)]
+        return [carry_advice.sentence(entries) + (":" if commands else "."), *commands]
     name, pinning = one_line(data.service), data.pinning
     if pinning is None:
         return [f"For {name}, {UNEVEN_ADVICE}."]
@@ -189,9 +163,9 @@ def objection(
             problem = _problem_during_restart(node, kind, voters, view.servers)
         if problem:
             return Objection("quorum-at-risk", problem)
-    if is_forced or disruption not in _ENDS_TASKS:
+    if is_forced or disruption not in ENDS_TASKS:
         return None
-    return data_objection([each for each in view.local_data if each.node == node])
+    return data_objection([each for each in view.local_data if each.node == node], view.local_data)
 
 
 def drain_objection(
@@ -201,18 +175,32 @@ def drain_objection(
     return objection(ClusterView(local_data=local_data), node, "drain", is_forced=is_forced)
 
 
-def data_objection(local_data: Sequence[LocalData]) -> Objection | None:
+def data_objection(
+    local_data: Sequence[LocalData], of_all_nodes: Sequence[LocalData] = ()
+) -> Objection | None:
     """Return the objection that lists these services; None if there are none."""
     if not local_data:
         return None
-    places = [f"{each.service} has data on {each.node}" for each in local_data[:_MAX_SERVICES]]
-    if len(local_data) > _MAX_SERVICES:
-        places.append(f"so do {len(local_data) - _MAX_SERVICES} more")
-    subject = "it" if len(local_data) == 1 else "each"
-    message = (
-        f"{', '.join(places)}, and the Swarm could start {subject} elsewhere without that data"
+    movable = [each for each in local_data if not each.anonymous]
+    anonymous = [each for each in local_data if each.anonymous]
+    clauses = []
+    if movable:
+        places = _join_places([f"{each.service} has data on {each.node}" for each in movable])
+        subject = "it" if len(movable) == 1 else "each"
+        clauses.append(f"{places}, and the Swarm could start {subject} elsewhere without that data")
+    if anonymous:
+        places = _join_places([f"{e.service} has data {e.anonymous_place}" for e in anonymous])
+        clauses.append(f"{places}, and a new task would start without that data")
+    names = {each.service for each in local_data}
+    elsewhere = [each for each in of_all_nodes if each.anonymous and each.service in names]
+    return Objection(
+        "local-data", one_line("; ".join(clauses)), tuple(local_data), tuple(elsewhere)
     )
-    return Objection("local-data", one_line(message), tuple(local_data))
+
+
+def _join_places(places: Sequence[str]) -> str:
+    more = len(places) - _MAX_SERVICES
+    return ", ".join(places[:_MAX_SERVICES]) + (f", so do {more} more" if more > 0 else "")
 
 
 def reachable_managers(nodes: Sequence[SwarmNode]) -> dict[str, bool]:
@@ -272,15 +260,6 @@ def _others_answering(node: str, voters: Voters) -> list[str]:
 # -- Services with local data
 
 
-def _command(*words: str) -> str:
-    """Return a quoted shell command: root on a worker can choose any host name."""
-    return one_line(shlex.join(words))
-
-
-def _placement(constraint: str, more_keys: str = "") -> str:
-    return one_line(f"placement: {{constraints: [{constraint}]{more_keys}}}")
-
-
 def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:
     """Whether `find_local_data` could report this service, so that its tasks must be listed."""
     has_data = service.is_replicated and bool(local_mounts(service))
@@ -300,6 +279,53 @@ def find_local_data(
             if local_mounts(service, shared_by_node.get(data.node, NOTHING_SHARED)):
                 found += _with_location_label(data, service, locations)
     return tuple(found)
+
+
+def find_anonymous_data(
+    swarm: SwarmListing, reported: Mapping[str, Sequence[AnonymousVolume]]
+) -> tuple[LocalData, ...]:
+    """Return an entry for each running task with data in anonymous volumes.
+
+    `reported` is by the node's name. A node is believed only about its own tasks.
+    """
+    found = []
+    for task in swarm.tasks if any(reported.values()) else ():
+        node, service = swarm.node_of(task), swarm.service_of(task)
+        if not (task.is_wanted and task.has_container and service.id and node.state == "ready"):
+            continue
+        own = [each for each in reported.get(node.name, ()) if each.task_id == task.id]
+        if own := [each for each in own if is_data_of(service, each)]:
+            nodes = map(swarm.node_of, swarm.assigned_tasks(service))
+            found.append(
+                LocalData(
+                    service=service.name,
+                    node=node.name,
+                    hostnames=tuple(
+                        sorted(each.hostname for each in nodes if each.state == "ready")
+                    ),
+                    lacks_limit=service.update_order != "start-first",
+                    anonymous=tuple(map(AnonymousData.of, own)),
+                    stack=service.stack,
+                    is_global=service.is_global,
+                )
+            )
+    counts = Counter(each.service for each in found)
+    found = [replace(each, tasks_with_data=counts[each.service]) for each in found]
+    return tuple(sorted(found, key=lambda each: (each.service, each.node, each.anonymous[0].name)))
+
+
+def reported_anonymous(
+    keys: KvKeys, entries: Entries, nodes: Iterable[SwarmNode]
+) -> dict[str, Sequence[AnonymousVolume]]:
+    """Return the anonymous volumes with data by the node's name, for nodes that report any."""
+    reported: dict[str, Sequence[AnonymousVolume]] = {}
+    for node in nodes:
+        text = entries.get(keys.local_volumes(node.name), ABSENT).value
+        # Most reports have none, and are not worth parsing in every round.
+        report = json_records.parse(LocalVolumes, text) if '"task_id"' in text else None
+        if report and report.anonymous:
+            reported[node.name] = report.anonymous
+    return reported
 
 
 def _movable_tasks(swarm: SwarmListing, service: SwarmService) -> Iterator[LocalData]:

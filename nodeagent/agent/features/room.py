@@ -25,10 +25,12 @@ from nodeagent.agent.steps import mounts
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import is_disk_full
+from nodeagent.machine.docker.image_names import familiar_name
 from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import join_first
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
@@ -374,9 +376,7 @@ def _summary(
 
 
 def _format_names(images: Sequence[StoredImage]) -> str:
-    names = ", ".join(image.name for image in images[:MAX_NAMED])
-    others = len(images) - MAX_NAMED
-    return f"{names} and {others} more" if others > 0 else names
+    return join_first([image.name for image in images], MAX_NAMED)
 
 
 def _unused_images(origins: ImageOrigins, images: Iterable[StoredImage]) -> list[StoredImage]:
@@ -446,7 +446,6 @@ def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
 # -- Hashes of image references
 
 _ID_DIGITS = 4  # a service may name an image by the beginning of its id
-_DOCKER_HUB_PREFIX = re.compile(r"^((index\.)?docker\.io/)?(library/)?")  # the Engine omits it
 
 
 def hash_reference(name: str) -> str:
@@ -463,7 +462,7 @@ def hash_reference(name: str) -> str:
         canonical = name.partition("@")[2]
     else:
         has_tag = ":" in name.rpartition("/")[2]
-        canonical = _DOCKER_HUB_PREFIX.sub("", name if has_tag else f"{name}:latest")
+        canonical = familiar_name(name if has_tag else f"{name}:latest")
     return hashlib.sha256(canonical.encode(errors="replace")).hexdigest()[:HASH_DIGITS]
 
 

@@ -38,8 +38,10 @@ from nodeagent.shared.records.volume_records import (
 )
 from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.companions import with_companions
+from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import DataLock
-from nodeagent.shared.volumes.mounts import BINDS_LABEL, local_mounts
+from nodeagent.shared.volumes.mounts import BINDS_LABEL, SharedStorage, local_mounts
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.spec.spec import NodeSpec
 
@@ -176,10 +178,14 @@ class Move:
         else:
             services = [swarm.by_name[self.subject]]
             names = set(locations.volumes_of(services[0]))
-        while (users := backup_volumes.users(swarm.by_name, names)) not in (services, []):
-            services = users
-            names |= {name for each in users for name in locations.volumes_of(each)}
-        return services, names
+        while True:
+            users = backup_volumes.users(swarm.by_name, names)
+            users = [each for each in users if not locations.has_own_copies(each, names)]
+            found = with_companions(locations, [*services, *users], names)
+            if found == services:
+                return services, names
+            services = found
+            names |= {name for each in found for name in locations.volumes_of(each)}
 
     def _plan(self, records: ClusterRecords, swarm: SwarmListing) -> VolumeRestore:
         """Return the move, as it would be recorded; raises RefusedError."""
@@ -197,7 +203,7 @@ class Move:
         found = [locations.location_of(name) for name in sorted(names)]
         source = found[0].node if found and found[0] else ""
         for service in services:
-            _check_movable(service, records, source)
+            _check_movable(service, locations, records.shared_storage(source))
         if not names:
             raise RefusedError(
                 f"{self.subject} has no local volume, so a constraint is enough to move it"
@@ -235,6 +241,7 @@ class Move:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
                 raise RefusedError(f"{name} is not a ready node. These are: {ready}")
         placement.check_admitted(move, swarm)
+        placement.check_anonymous_volumes(move, records.locations(swarm))
         for service in map(swarm.by_name.__getitem__, move.services):
             if service.is_updating or (service.is_job and swarm.running_tasks(service)):
                 activity = "is running" if service.is_job else "is being updated"
@@ -401,21 +408,27 @@ def _last_used_with(volume: str, records: ClusterRecords, swarm: SwarmListing) -
     return {volume, *(each.name for each in unused if services.intersection(each.services))}
 
 
-def _check_movable(service: SwarmService, records: ClusterRecords, source: str) -> None:
+def _check_movable(service: SwarmService, locations: Locations, shared: SharedStorage) -> None:
     """Raise RefusedError if some of a service's data would stay behind."""
-    shared = records.shared_storage(source)
     mounts = local_mounts(service, shared)
     if mounts and not backup_volumes.is_single(service):
         raise RefusedError(
-            f"{service.name} is global, or has several replicas and no pin, so it has a copy of "
-            "its volumes on each of its nodes. These cannot be moved"
+            f"{service.name} is global or has several replicas, and has no pin, so it has a copy "
+            "of its volumes on each of its nodes. These cannot be moved"
         )
-    movable = backup_volumes.single_volumes(service, shared)
     for mount in mounts:
-        if mount.data_name not in movable:
-            fix = f"remove its label {BINDS_LABEL}"
-            fix = "it has a template in its name" if "{{" in mount.source else fix
-            raise RefusedError(f"{mount.source} of {service.name} would stay behind: {fix}")
+        if "{{" in mount.source:
+            reason = "it has a template in its name"
+        elif locations.has_own_copy(service, mount.data_name):
+            reason = "another service uses the same path on another node. Give each its own path"
+        elif mount not in backup_volumes.backed_up_mounts(service, shared):
+            reason = (
+                "a move copies it through the backup storage, so first remove the service's label "
+                f"{BINDS_LABEL}=false"
+            )
+        else:
+            continue
+        raise RefusedError(f"{mount.source} of {service.name} would stay behind: {reason}")
 
 
 def _sizes(move: VolumeRestore, records: ClusterRecords) -> dict[str, int]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
@@ -41,22 +41,34 @@ from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.volumes.listings import Volume
+from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.shared.disruption import (
     ClusterView,
     Disruption,
-    LocalData,
     Objection,
     Voters,
     drain_objection,
+    find_anonymous_data,
     find_local_data,
     may_leave_data,
     objection,
+    reported_anonymous,
 )
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import Grant, RestoreResult, SaveResult, VolumeReport
+from nodeagent.shared.records.volume_records import (
+    AnonymousVolume,
+    Grant,
+    RestoreResult,
+    SaveResult,
+    VolumeReport,
+)
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.anonymous import find_written
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.locks import describe_use, nodes_in_use, prefixes_of_users
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.spec.address import node_address
@@ -246,17 +258,46 @@ def swarm_local_data(
     spec: NodeSpec,
     host: Host,
     nodes: Sequence[SwarmNode],
-    services: Iterable[SwarmService] | None = None,
+    services: Sequence[SwarmService] | None = None,
+    fresh: Mapping[str, Sequence[AnonymousVolume]] | None = None,
 ) -> tuple[LocalData, ...]:
-    """On a manager, return the services that could start away from their data, on any node."""
+    """On a manager, return the services that could start away from their data, on any node.
+
+    `fresh` takes the place of what these nodes have reported on their anonymous volumes.
+    """
     services = host.engine.swarm_services() if services is None else services
-    candidates = [service for service in services if may_leave_data(service, nodes)]
-    if not candidates:
+    if not services:
         return ()
-    tasks = host.engine.swarm_service_tasks()
     keys = KvKeys(spec.key_prefix)
-    shared = shared_storage_by_node(keys, _read_if_possible(host, keys.prefix), nodes)
-    return find_local_data(SwarmListing(candidates, tasks, nodes), shared)
+    entries = _read_if_possible(host, keys.prefix)
+    reported = reported_anonymous(keys, entries, nodes) | dict(fresh or {})
+    if not any(reported.values()) and not any(may_leave_data(each, nodes) for each in services):
+        return ()
+    swarm = SwarmListing(services, host.engine.swarm_service_tasks(), nodes)
+    shared = shared_storage_by_node(keys, entries, nodes)
+    return (*find_local_data(swarm, shared), *find_anonymous_data(swarm, reported))
+
+
+def own_anonymous_volumes(host: Host) -> tuple[AnonymousVolume, ...]:
+    """Return the anonymous volumes in which this node's tasks have data now; raises HostError."""
+    containers = host.engine.listed_containers()
+    if not any(mount.volume and not mount.source for each in containers for mount in each.mounts):
+        return ()
+    volumes = {each.name: each for each in map(Volume, host.engine.volumes())}
+    return find_written(containers, volumes, has_new_file)
+
+
+def anonymous_without_backup(spec: Spec, host: Host) -> list[MissingVolume]:
+    """Return the anonymous volumes with data, as a server has last published them."""
+    found = []
+    for data in _published_local_data(spec, host):
+        found += [MissingVolume(data.service, "anonymous", str(each)) for each in data.anonymous]
+    return list(dict.fromkeys(found))
+
+
+def _published_local_data(spec: Spec, host: Host) -> tuple[LocalData, ...]:
+    key = KvKeys(spec.key_prefix).local_data
+    return parse_local_data(_read_if_possible(host, key).get(key, ABSENT).value)
 
 
 def shared_storage_by_node(
@@ -290,15 +331,17 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
     if swarm.state != "active" or (swarm.is_manager and swarm.error):
         return ClusterView()
     if not swarm.is_manager:
-        key = KvKeys(spec.key_prefix).local_data
-        published = parse_local_data(_read_if_possible(host, key).get(key, ABSENT).value)
+        published = _published_local_data(spec, host)
         own = [replace(each, node=name) for each in published if each.node in (name, info.name)]
         return ClusterView(local_data=own if own and host.engine.has_tasks() else ())
     nodes = [
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()
     ]
-    return ClusterView.of(nodes=nodes, local_data=swarm_local_data(spec, host, nodes))
+    fresh = {}
+    with contextlib.suppress(HostError):  # a volume plugin may hang
+        fresh[name] = own_anonymous_volumes(host)
+    return ClusterView.of(nodes=nodes, local_data=swarm_local_data(spec, host, nodes, fresh=fresh))
 
 
 def _running_engine(host: Host) -> EngineInfo | None:

@@ -58,6 +58,7 @@ from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.findings import join_first
 from nodeagent.shared.records import swarm_records
 from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -400,9 +401,7 @@ def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
     workers = _workers_without_token(state)
     if not workers:
         return ""
-    names = ", ".join(workers[:MAX_NAMES])
-    if len(workers) > MAX_NAMES:
-        names += f" and {len(workers) - MAX_NAMES} more"
+    names = join_first(workers, MAX_NAMES)
     return (
         f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or "
         f"run `{laptop_command(spec.cluster)}` on your computer, or on each of them: "

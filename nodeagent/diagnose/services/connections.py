@@ -184,7 +184,6 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
     for stored in tasks.values():
         with contextlib.suppress(HostError, OSError):  # the container has just ended
             task = inventory.local_container(context, stored)
-            yield from examine.examine_anonymous(context, task)
             yield from examine.examine_localhost(context, task)
             yield from examine.examine_dns_servers(context, task)
             if task.name not in explained:

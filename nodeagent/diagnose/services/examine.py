@@ -15,7 +15,7 @@ from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_object
-from nodeagent.diagnose.engine.data_root import container_directory, read_containers, read_log_tails
+from nodeagent.diagnose.engine.data_root import container_directory, read_log_tails
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.limits import counters
 from nodeagent.diagnose.network.routes import docker_interface_towards
@@ -454,7 +454,6 @@ def examine_localhost(context: Context, task: KnownContainer) -> Iterator[Troubl
 # -- Data that is left behind
 
 SETTLED_S = 3600.0  # a task that has run for so long on its new node has data of its own there
-MAX_FILES = 50  # that are looked at on each level of a volume
 
 
 def examine_moves(context: Context, services: Sequence[SwarmService]) -> Iterator[Trouble]:
@@ -486,39 +485,3 @@ def _explain_move(service: SwarmService, left: LeftData, mount: str, now: float)
         return {**trouble, "advice": "decide which data counts, and constrain it to that node"}
     advice = f"the constraint {constraint} brings it back; add it to the stack file too"
     return {**trouble, "advice": advice, "constraints": [constraint]}
-
-
-def examine_anonymous(context: Context, task: KnownContainer) -> Iterator[Trouble]:
-    """Yield the anonymous volume to which a task on this node writes, if it has no other data.
-
-    An image's VOLUME gives each task a new one, unless a mount has exactly that target.
-    """
-    written = [each for each in task.anonymous if _has_new_file(context, task, each)]
-    if not written:
-        return
-    target = written[0]
-    named = [
-        each
-        for each, path in task.written.items()
-        if each not in task.anonymous and (file := context.probes.stat(path)) and file.is_directory
-    ]
-    for each in named:
-        entries = set(context.probes.glob(f"{task.written[each]}/*"))
-        if entries - {task.written[target]} or innermost_target(each, [target]):
-            return  # the owner keeps data there, or has chosen that part of the anonymous volume
-    trouble: Trouble = {"client": task.name, "node": task.node, "path": target}
-    was_replaced = any(
-        each["service"] == task.name and each["state"] == "stopped"
-        for each in context.cached(read_containers)
-    )
-    if named:
-        yield {**trouble, "kind": "volume-unused", "detail": ", ".join(sorted(named))}
-    else:
-        yield {**trouble, "kind": "data-lost" if was_replaced else "anonymous"}
-
-
-def _has_new_file(context: Context, task: KnownContainer, target: str) -> bool:
-    """Whether the task has written a file in the top two levels of a mount."""
-    path = task.written[target]
-    files = context.files(f"{path}/*", f"{path}/*/*", limit=MAX_FILES).values()
-    return any(not file.is_directory and file.mtime_s >= task.began_at for file in files)

@@ -38,6 +38,7 @@ from nodeagent.diagnose.services.task_context import (
     TaskContext,
 )
 from nodeagent.diagnose.services.variables import odd_variables
+from nodeagent.machine.docker import image_names
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import A_SERVER, safe
 
@@ -339,7 +340,7 @@ NODE_ERRORS = (
 # net/http.
 
 DOCKER_HUB = "Docker Hub"
-_DOCKER_HUB_HOSTS = ("docker.io", "index.docker.io", "registry-1.docker.io")
+
 
 _PULL_ERROR = (
     r"https?://\S+/v2/|pull access denied|manifest (for|unknown)|no matching manifest"
@@ -572,10 +573,9 @@ def _unknown_pull_error(task: TaskContext) -> Explanation:
 
 
 def _registry(image: str) -> str:
-    """Return the registry of an image, by the rule of github.com/distribution/reference."""
-    host, slash, _ = image.partition("/")
-    is_host = "." in host or ":" in host or host == "localhost"
-    return host if slash and is_host and host not in _DOCKER_HUB_HOSTS else DOCKER_HUB
+    """Return the registry of an image, as a message calls it."""
+    host = image_names.registry_of(image)
+    return DOCKER_HUB if host in (image_names.DOCKER_HUB, "registry-1.docker.io") else host
 
 
 # -- Networks and ports

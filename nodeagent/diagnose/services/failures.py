@@ -11,7 +11,7 @@ from nodeagent.agent.features.service_failures.records import TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.findings import Advice
+from nodeagent.shared.findings import Advice, join_first
 from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, restarts, with_comment
 
 MAX_NAMES = 5  # in one sentence
@@ -94,7 +94,7 @@ def join_names(names: Iterable[str]) -> str:
     """Return distinct names in order, for a sentence: `a, b and c`."""
     listed = sorted(set(names))
     if len(listed) > MAX_NAMES:
-        listed[MAX_NAMES:] = [f"{len(listed) - MAX_NAMES} more"]
+        return join_first(listed, MAX_NAMES)
     if len(listed) < 2:
         return "".join(listed)
     return f"{', '.join(listed[:-1])} and {listed[-1]}"

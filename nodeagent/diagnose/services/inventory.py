@@ -6,7 +6,6 @@ A manager knows all tasks. A worker knows its own containers, and the tasks in t
 from __future__ import annotations
 
 import contextlib
-import re
 import urllib.parse
 from collections.abc import Iterator, Sequence
 from dataclasses import field
@@ -69,7 +68,6 @@ class KnownContainer:
     mounts: dict[str, str] = field(default_factory=dict)  # sources by their targets; "" for none
     # Only on this node: the paths of the mounts that can hold data, by their targets.
     written: dict[str, str] = field(default_factory=dict)
-    anonymous: Sequence[str] = ()  # the targets of those that are volumes without a name
     secret_ids: dict[str, str] = field(default_factory=dict)  # by their paths in the container
 
 
@@ -139,13 +137,11 @@ def local_container(
     aliases = [name.removeprefix(f"{stack}_")]
     for settings in networks.values():
         aliases += settings.get("Aliases") or ()
-    written, anonymous = {}, []
+    written = {}
     is_disposable = nested_object(file, "Config", "Labels").get(DISPOSABLE_LABEL) == "true"
     for target, mount in nested_object(file, "MountPoints").items():
         if mount.get("RW") and mount.get("Type") != "tmpfs" and not is_disposable:
             written[target] = f"/proc/{stored['pid']}/root{target}"
-            if re.fullmatch("[0-9a-f]{64}", mount.get("Name") or ""):
-                anonymous.append(target)
     secrets = file.get("SecretReferences") or ()
     files = [*secrets, *(file.get("ConfigReferences") or ())]
     return KnownContainer(
@@ -161,7 +157,6 @@ def local_container(
         environment=nested_object(file, "Config").get("Env") or (),
         mounts={FileReference(each).path: "" for each in files} | stored["mounts"],
         written=written,
-        anonymous=anonymous,
         secret_ids={FileReference(each).path: each.get("SecretID", "") for each in secrets},
     )
 

@@ -62,10 +62,6 @@ class Wording(NamedTuple):
 
 
 _NAMES = "a service is called by its name or an alias; the Swarm ignores container_name and links"
-_KEEP = (
-    "each task gets a new one: copy the data out, and mount a named volume there; if the data may "
-    "be lost, give its containers the label nodeagent.disposable=true"
-)
 # The overlay's own checks know more, and a warning does not take their place as the root cause.
 WORDINGS = {
     "no-shared-network": Wording(
@@ -144,15 +140,6 @@ WORDINGS = {
         "each node has its own; what it has written on {node} stays there",
         "warn",
     ),
-    "volume-unused": Wording(
-        "writes to an anonymous volume at {path}, and its mount at {detail} is empty",
-        "the next task starts without that data: copy it out, and mount the volume at {path}",
-        "warn",
-    ),
-    "data-lost": Wording(
-        "has lost its last task's data: {path} is an anonymous volume", _KEEP, "warn"
-    ),
-    "anonymous": Wording("writes to an anonymous volume at {path}", _KEEP, "info"),
     "internal": Wording("has only internal networks: it reaches no outside host", "", "info"),
     "no-route-out": Wording(
         "keeps asking for hosts that are not in its networks, and these are internal: {detail}",

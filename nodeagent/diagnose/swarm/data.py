@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
 from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.agent.steps.disruption import parse_local_data
 from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import BACKUPS, CLOCK, SPEC, STATUS, Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
+from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.failures import update_command
 from nodeagent.diagnose.services.tasks import list_services
 from nodeagent.diagnose.steps import all_steps
 from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
 from nodeagent.shared.data_risks import DataRisk, find_risks
-from nodeagent.shared.disruption import UNEVEN_ADVICE, LocalData
-from nodeagent.shared.findings import DATA_CHECK, Check, Facts, Finding, note, warning
+from nodeagent.shared.disruption import UNEVEN_ADVICE, by_service
+from nodeagent.shared.findings import DATA_CHECK, Check, Facts, Finding, join_first, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records.backup_records import (
     BEFORE_COMMAND,
@@ -31,7 +35,10 @@ from nodeagent.shared.records.backup_records import (
     is_overdue,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
+from nodeagent.shared.records.volume_records import NEW_REPOSITORY, LocalVolumes, VolumeReport
+from nodeagent.shared.volumes import carry_advice
+from nodeagent.shared.volumes.anonymous import find_written, is_data_of
+from nodeagent.shared.volumes.local_data import AnonymousData, LocalData
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     CONCURRENT_LABEL,
@@ -41,12 +48,15 @@ from nodeagent.shared.volumes.mounts import (
     has_data,
 )
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
+from nodeagent.shared.volumes.sharing import node_places
+from nodeagent.shared.volumes.splits import find_splits
 
 # -- Local data
 
 _AWAITED = {"quorum-at-risk": "another server answers", "local-data": "a service is pinned"}
 _IF_CONCURRENT = f"if its program allows that, give the service the label {CONCURRENT_LABEL}=true"
 KV_TIMEOUT_S = 1.5
+MAX_PLACES = 3  # in a sentence
 
 
 def _local_data(context: Context) -> list[JsonObject]:
@@ -56,9 +66,35 @@ def _local_data(context: Context) -> list[JsonObject]:
         return []
     own_name = short_hostname(context.probes.hostname())
     published = parse_local_data(read_consul_key(context, KvKeys(spec.key_prefix).local_data))
-    return [
-        json_records.to_json(each) for each in published if spec.is_server or each.node == own_name
-    ]
+    found = [each for each in published if spec.is_server or each.node == own_name]
+    with contextlib.suppress(HostError):
+        found += _unreported_anonymous_data(context, KvKeys(spec.key_prefix), own_name)
+    return list(map(json_records.to_json, found))
+
+
+def _unreported_anonymous_data(context: Context, keys: KvKeys, node: str) -> list[LocalData]:
+    """Return the data in anonymous volumes here that the agent has not told the servers about."""
+    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
+        return []
+    running = [each for each in context.cached(read_containers) if each["state"] == "running"]
+    if not any(each["service"] and each["written"] for each in running):
+        return []
+
+    def search(command: Sequence[str]) -> bool:
+        return bool(context.probes.run(*command))
+
+    report = json_records.parse(LocalVolumes, read_consul_key(context, keys.local_volumes(node)))
+    reported = {each.name for each in report.anonymous} if report else set()
+    listed = map(Volume, query_engine(context, "/volumes")["Volumes"] or ())
+    volumes = {each.name: each for each in listed if each.name not in reported}
+    services = {each.name: each for each in context.cached(list_services) or ()}
+    found = []
+    for container in map(ListedContainer, query_engine(context, "/containers/json")):
+        service = services.get(container.service) or container.as_service(container.labels, {})
+        written = find_written([container], volumes, search)
+        if own := tuple(AnonymousData.of(each) for each in written if is_data_of(service, each)):
+            found.append(LocalData(container.service, node, (), anonymous=own, stack=service.stack))
+    return found
 
 
 LOCAL_DATA = FactSource("swarm.data", _local_data)
@@ -66,11 +102,14 @@ LOCAL_DATA = FactSource("swarm.data", _local_data)
 
 def _check_local_data(facts: Facts) -> Iterator[Finding]:
     """Warn of each service that a drain, a restart or a crash could start on an empty volume."""
-    by_service: dict[str, list[LocalData]] = {}
-    for entry in facts.if_collected(LOCAL_DATA, []):
-        data = json_records.from_json(LocalData, entry)
-        by_service.setdefault(data.service, []).append(data)
-    for service, entries in by_service.items():
+    listed = [
+        json_records.from_json(LocalData, each) for each in facts.if_collected(LOCAL_DATA, [])
+    ]
+    for entries in by_service(listed):
+        service = entries[0].service
+        if entries[0].anonymous:
+            yield _anonymous_data_finding(entries)
+            continue
         nodes = tuple(data.node for data in entries)
         pinning = entries[0].pinning
         advice = UNEVEN_ADVICE
@@ -90,6 +129,25 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
             is_persistent=True,
             is_fix_complete=True,
         )
+
+
+def _anonymous_data_finding(entries: Sequence[LocalData]) -> Finding:
+    service = entries[0].service
+    places = join_first([each.anonymous_place for each in entries], MAX_PLACES)
+    advice = carry_advice.sentence(entries)
+    return warning(
+        cause=f"service {service} has data {places}, which its next task will not get",
+        code="local-data",
+        evidence=(
+            f"{advice[0].lower()}{advice[1:]}",
+            f"if its data may be lost, give it the label {DISPOSABLE_LABEL}=true",
+        ),
+        fix=carry_advice.commands(entries),
+        service=service,
+        is_elsewhere=True,
+        is_persistent=True,
+        is_fix_complete=True,
+    )
 
 
 def read_shared_storage(context: Context, nodes: Iterable[SwarmNode]) -> SharedStorage:
@@ -145,7 +203,9 @@ def _data_problems(context: Context) -> list[JsonObject]:
     if context.spec is None or services is None:
         return []
     query, keys = partial(query_engine, context), KvKeys(context.spec.key_prefix)
-    with_data = list(filter(has_data, services))
+    with_data = [
+        each for each in services if has_data(each) or any(node_places(each, NOTHING_SHARED))
+    ]
     if not with_data and not read_consul_key(context, keys.volume_locations):
         return []
     swarm = read_swarm_state(query, services, with_data, context.probes.clock()["now"]).swarm
@@ -153,6 +213,7 @@ def _data_problems(context: Context) -> list[JsonObject]:
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
     locations = Locations(swarm, keys, entries)
     problems = find_problems(locations, restore_advice.directory_name(context.spec))
+    problems += find_splits(locations, {name for each in problems for name in each.volumes})
     if not entries:  # a volume without a label may then be on shared storage
         problems = [each for each in problems if locations.is_recorded(each.volumes[0])]
     return list(map(json_records.to_json, problems))
@@ -271,6 +332,8 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
             cause = f"the volume {volume.name} has not been backed up for {age}"
         elif not volume.problems:
             continue
+        elif volume.lacks:
+            cause = f"the backup of the volume {volume.name} lacks the data in {volume.lacks[0]}"
         elif volume.remark:
             cause = f"the volume {volume.name} has no new backup that is consistent"
         else:

@@ -15,14 +15,14 @@ from nodeagent.laptop.sessions import task_name
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
-from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_source_of
+from nodeagent.shared.backups.backup_volumes import is_source_of
 from nodeagent.shared.records.kv_keys import keys_of, records_below
 from nodeagent.shared.records.volume_records import RepositoryRecord
 from nodeagent.shared.service_state import Ages, job_result, may_complete, state_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.judge import find_live_copy
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import shared_mounts
+from nodeagent.shared.volumes.mounts import local_mounts, shared_mounts
 
 RECENT_S = DAY_S  # for how long a restart is counted, and a failed task is listed
 
@@ -202,10 +202,10 @@ def _task_row(swarm: SwarmListing, service: SwarmService, task: SwarmTask) -> Ta
 
 
 def _listed_mounts(service: SwarmService) -> list[Mount]:
-    """Return a service's named volumes, and the bind mounts that are backed up."""
-    backed_up = backed_up_mounts(service)
+    """Return a service's named volumes, and the bind mounts that are data."""
+    local = local_mounts(service)
     mounts = [mount for mount in service.template.mounts if mount.source]
-    return [mount for mount in mounts if mount.kind == "volume" or mount in backed_up]
+    return [mount for mount in mounts if mount.kind == "volume" or mount in local]
 
 
 def _volume_rows(locations: Locations, services: Sequence[SwarmService]) -> list[VolumeRow]:
@@ -213,7 +213,7 @@ def _volume_rows(locations: Locations, services: Sequence[SwarmService]) -> list
     for service in services:
         for mount in _listed_mounts(service):
             source = mount.data_name
-            if mount not in backed_up_mounts(service, locations.shared):
+            if mount not in local_mounts(service, locations.shared):
                 is_shared = mount in shared_mounts(service, locations.shared)
                 state = "shared" if is_shared else "disposable"
                 rows.append(VolumeRow(name=source, state=state, node="", last_backup_at=None))

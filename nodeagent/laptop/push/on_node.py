@@ -117,8 +117,9 @@ def ask_consul() -> "dict[str, Any]":
 
 
 def storage() -> "dict[str, Any]":
-    """Return the machine's mount table and its Engine's volumes."""
+    """Return the machine's mount table, and its Engine's volumes and running containers."""
     return {
         "mounts": read_text(paths.MOUNT_TABLE),
         "volumes": ask_engine("/volumes")["Volumes"] or [],
+        "containers": ask_engine("/containers/json"),
     }

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from nodeagent.core.errors import HostError
+from nodeagent.machine.docker.image_names import familiar_name
 from nodeagent.machine.linux.files import replacing
 
 # Searched in addition to the image's own PATH.
@@ -64,7 +65,7 @@ class ImageArchives:
             [contents] = json.load(_open_member(file, "manifest.json"))
             tags = contents["RepoTags"] or []
             # `docker save` records only tags, so a reference by digest cannot be checked.
-            is_named = "@" in image or _familiar_name(image) in map(_familiar_name, tags)
+            is_named = "@" in image or familiar_name(image) in map(familiar_name, tags)
             if not is_named:
                 found = ", ".join(tags) or "no named image"
                 raise HostError("unpack", archive, f"it holds {found}, not {image}")
@@ -97,11 +98,6 @@ def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
         TypeError,
     ) as error:
         raise HostError(operation, target, error) from error
-
-
-def _familiar_name(image: str) -> str:
-    """Return an image's name without the default prefixes, which some programs write out."""
-    return image.removeprefix("docker.io/").removeprefix("library/")
 
 
 def _open_member(file: tarfile.TarFile, name: str) -> IO[bytes]:

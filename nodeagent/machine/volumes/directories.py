@@ -138,6 +138,11 @@ def is_plain(path: Path) -> bool:
     return not path.is_symlink() and (path.is_dir() or path.is_file())
 
 
+def is_special(path: Path) -> bool:
+    """Whether a path leads to something other than a directory or a regular file."""
+    return os.path.exists(path) and not (os.path.isdir(path) or os.path.isfile(path))
+
+
 def is_empty(path: Path) -> bool:
     """Whether a path is an empty directory."""
     with _as_host_error("read", path):

@@ -44,7 +44,9 @@ class MountPoint(JsonView):
 
     kind = text("Type")
     is_writable = flag("RW")
-    _volume = text("Name")
+    target = text("Destination")
+    propagation = text("Propagation")
+    volume = text("Name")  # even if it is anonymous
     _path = text("Source")
 
     @property
@@ -52,7 +54,7 @@ class MountPoint(JsonView):
         """A volume's name or a path on the node, as in a spec; "" for a volume without a name."""
         if self.kind != "volume":
             return self._path
-        return "" if _ANONYMOUS_VOLUME.fullmatch(self._volume) else self._volume
+        return "" if _ANONYMOUS_VOLUME.fullmatch(self.volume) else self.volume
 
 
 class ListedContainer(JsonView):
@@ -89,17 +91,23 @@ class ListedContainer(JsonView):
         """The name of the service whose task it is; "" for any other container."""
         return str(self.labels.get("com.docker.swarm.service.name", ""))
 
+    @property
+    def task_id(self) -> str:
+        return str(self.labels.get("com.docker.swarm.task.id", ""))
+
     def as_service(self, labels: Mapping[str, str], volumes: Mapping[str, Volume]) -> SwarmService:
         """Build a service from these labels and this container's mounts, for use on workers."""
         mounts = []
         for mount in self.mounts:
-            volume = volumes.get(mount.source, Volume())
+            volume = volumes.get(mount.volume, Volume())
             driver = {"Name": volume.driver, "Options": volume.options}
             mounts.append(
                 {
                     "Type": mount.kind,
                     "Source": mount.source,
+                    "Target": mount.target,
                     "ReadOnly": not mount.is_writable,
+                    "BindOptions": {"Propagation": mount.propagation},
                     "VolumeOptions": {"Labels": volume.labels, "DriverConfig": driver},
                 }
             )

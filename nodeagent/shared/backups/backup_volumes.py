@@ -17,6 +17,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.findings import join_first
 from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.records.volume_records import (
     LOCATION_PREFIX,
@@ -61,6 +62,16 @@ def is_source_of(source: str, name: str) -> bool:
         return name == source
     literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
     return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
+
+
+def is_inside(name: str, outer: str) -> bool:
+    """Whether a bind mount is a part of another one."""
+    return outer.startswith("/") and name.startswith(f"{outer}/")
+
+
+def overlap(names: Collection[str], others: Collection[str]) -> bool:
+    """Whether two sets of volumes have any files in common."""
+    return any(a == b or is_inside(a, b) or is_inside(b, a) for a in names for b in others)
 
 
 def is_pinned(service: SwarmService) -> bool:
@@ -124,11 +135,11 @@ def active_names(repositories: Iterable[RepositoryRecord], name: str) -> set[str
 
 
 def merged(restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
-    """Merge the restores that share a volume of the same machine."""
+    """Merge the restores that share files of the same machine."""
     found: list[VolumeRestore] = []
     for restore in restores:
         for other in [each for each in found if each.repository == restore.repository]:
-            if set(other.names).isdisjoint(restore.names):
+            if not overlap(other.names, restore.names):
                 continue
             found.remove(other)
             volumes = {each.name: each for each in (*restore.volumes, *other.volumes)}
@@ -211,13 +222,15 @@ def missing_of_services(
     return tuple(dict.fromkeys(found))
 
 
-def missing_in_swarm(host: Host, backed_up: Sequence[str] = ()) -> tuple[MissingVolume, ...] | None:
+def missing_in_swarm(
+    host: Host, backed_up: Sequence[str] = (), anonymous: Sequence[MissingVolume] = ()
+) -> tuple[MissingVolume, ...] | None:
     """Return the Swarm's volumes without a backup; None unless this manager can list services."""
     with contextlib.suppress(HostError):
         is_running = host.systemd.unit(paths.ENGINE_UNIT).is_active  # a request would start it
         info = host.engine.info() if is_running else None
         if info is not None and info.swarm.is_manager and not info.swarm.error:
-            return missing_of_services(host.engine.swarm_services(), backed_up)
+            return (*missing_of_services(host.engine.swarm_services(), backed_up), *anonymous)
     return None
 
 
@@ -230,6 +243,8 @@ def describe_missing(volumes: Sequence[MissingVolume] | None) -> str:
         return "volumes are not backed up"
     if not volumes:
         return ""
-    names = [f"{each.source} of {each.service}" for each in volumes[:MAX_NAMES]]
-    more = f" and {len(volumes) - MAX_NAMES} more" if len(volumes) > MAX_NAMES else ""
-    return f"volumes are not backed up: {', '.join(names)}{more}"
+    names = []
+    for each in volumes:
+        prefix = "the anonymous volume at " if each.kind == "anonymous" else ""
+        names.append(f"{prefix}{each.source} of {each.service}")
+    return f"volumes are not backed up: {join_first(names, MAX_NAMES)}"

@@ -268,6 +268,7 @@ class Choice:
     ambiguities: Sequence[Ambiguity] = ()
     missing: Sequence[str] = ()  # the names of those volumes
     skipped: Sequence[Option] = ()  # a newer backup that is not consistent
+    left_out: Sequence[str] = ()  # bind mounts without a snapshot, which are no longer in `restore`
 
     @property
     def backups(self) -> list[VolumeBackup]:
@@ -286,12 +287,28 @@ class Chooser:
     default_end: float = math.inf  # if the selection has no time
     recorded: Collection[str] = ()  # the volumes for which a restore's repository is not a guess
     identities: Mapping[str, str] = field(default_factory=dict)  # of their live copies, if known
+    required: Collection[str] = ()  # the volumes that were asked for by name
 
     def choose(self, restore: VolumeRestore) -> Choice:
-        """Choose one run for all of a restore's volumes; raises HostError.
+        """Choose one run for a restore's volumes; raises HostError.
 
-        The repository of the machine that last had the volumes is preferred, if it has such a run.
+        Bind mounts without any snapshot are left out, because earlier releases backed them up only
+        on request. That must not keep a service from getting its other volumes back.
         """
+        whole = self._choose_all(restore)
+        if not self.may_leave_out(whole) or len(whole.missing) == len(restore.volumes):
+            return whole
+        others = tuple(each for each in restore.volumes if each.name not in whole.missing)
+        rest = self._choose_all(replace(restore, volumes=others))
+        return whole if rest.missing else replace(rest, left_out=whole.missing)
+
+    def may_leave_out(self, chosen: Choice) -> bool:
+        """Whether volumes lack a snapshot, and all are bind mounts that nobody has named."""
+        optional = [name for name in chosen.missing if name[0] == "/" and name not in self.required]
+        return 0 < len(optional) == len(chosen.missing)
+
+    def _choose_all(self, restore: VolumeRestore) -> Choice:
+        """The repository of the machine that last had the volumes is preferred, if it has a run."""
         names = [volume.stored_name for volume in restore.volumes]
         candidates = self._candidates(restore)
         named = [each for each in candidates if self.selection.names(each, restore.names)]
@@ -551,6 +568,11 @@ class Chooser:
         alone, names = Selection(sources=(source,)), choice.restore.names
         backups = self._candidates(choice.restore)
         return not any(alone.names(backup, names) for backup in backups)
+
+
+def left_out_lines(choices: Iterable[Choice]) -> Iterator[str]:
+    for name in dict.fromkeys(name for each in choices for name in each.left_out):
+        yield f"There is no backup of the bind mount {name} from that time, so it is not restored."
 
 
 def alternatives_for_missing(

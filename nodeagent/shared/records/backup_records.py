@@ -117,8 +117,8 @@ class MissingVolume:
     """A mount of a service whose data is in no backup; the fields are keys of `backup --json`."""
 
     service: str
-    kind: str  # volume | bind
-    source: str  # the volume's name, or the path on the node
+    kind: str  # volume | bind | anonymous
+    source: str  # the volume's name, the path on the node, or an anonymous volume's target
 
 
 @frozen_dataclass

@@ -22,9 +22,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import LocalData
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.volumes.local_data import LocalData
 
 CORDON_LABEL = "nodeagent.drain"
 #: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.

@@ -99,6 +99,16 @@ class PlainContainer:
 
 
 @frozen_dataclass
+class AnonymousVolume:
+    """An anonymous volume to which a running task has written: shared/volumes/anonymous.py."""
+
+    service: str
+    task_id: str
+    name: str  # as the Engine has chosen it
+    target: str
+
+
+@frozen_dataclass
 class LocalVolumes:
     """The value of `KvKeys.local_volumes`. Release 0.5.0 reports only the names."""
 
@@ -107,6 +117,7 @@ class LocalVolumes:
     containers: tuple[PlainContainer, ...] = ()
     # The directories of the volumes that are bind mounts, by the volume's name.
     devices: Mapping[str, str] = field(default_factory=dict)
+    anonymous: tuple[AnonymousVolume, ...] = ()
 
 
 @frozen_dataclass
@@ -124,11 +135,13 @@ class VolumeState:
     remark: str = ""  # why the last attempt has failed, or is not consistent
     dump_error: str = ""  # it may quote a password, so only `backup` shows it
     is_stray: bool = False  # the live copy is on another node
+    lacks: tuple[str, ...] = ()  # the targets of anonymous volumes with data below its own target
 
     @property
     def problems(self) -> list[str]:
         dump = f"its dump has failed: {self.dump_error}" if self.dump_error else ""
-        return list(filter(None, (dump, self.remark))) if self.is_active else []
+        lacks = [f"it lacks the data in {each}, an anonymous volume" for each in self.lacks]
+        return list(filter(None, (dump, self.remark, *lacks))) if self.is_active else []
 
 
 @frozen_dataclass

@@ -15,6 +15,7 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_volumes import (
     backed_up_mounts,
     describe_missing,
+    is_source_of,
     missing_of_services,
 )
 from nodeagent.shared.backups.contents import OBJECT_KINDS, Backup
@@ -25,6 +26,7 @@ CONSISTENCIES = {
     "consistent": "consistent",
     "dump": "with a dump",
     "inconsistent": "NOT consistent",
+    "incomplete": "NOT complete",  # the data is in an anonymous volume below it
 }
 
 
@@ -153,11 +155,14 @@ def describe_volumes(backup: Backup, services: Iterable[JsonObject]) -> Iterator
     """Yield lines that state whether the volumes of these services are backed up."""
     parsed = [SwarmService(service) for service in services]
     with_data = {name for node in backup.manifest.nodes for name in node.services_with_data}
+    stored = {volume.name for each in backup.manifest.repositories for volume in each.volumes}
     in_restic = [
         mount.source
         for service in parsed
         if service.name in with_data
         for mount in backed_up_mounts(service)
+        # Earlier releases backed up a bind mount only on request.
+        if mount.kind == "volume" or any(is_source_of(mount.source, name) for name in stored)
     ]
     if in_restic:
         yield f"volumes are in restic: {', '.join(dict.fromkeys(in_restic))}"

@@ -2,6 +2,10 @@
 
 - mounts.py says what each mount is: data, shared storage, the machine's own, or disposable.
 - sharing.py finds the services that share files, and have to run on one node.
+- companions.py finds those that a move or a restore has to take along.
+- splits.py reports those that run on different nodes anyway.
+- anonymous.py finds the anonymous volumes with data, and carry_advice.py says how to keep it.
+- local_data.py is the record of a service whose next task could lack its data.
 - pins.py has the constraint that keeps a service with its volume.
 - node_report.py builds what a node reports on its volumes and plain containers.
 - locations.py reads these reports, and the records of where each volume is.

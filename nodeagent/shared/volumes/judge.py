@@ -7,7 +7,7 @@ the plain containers that the nodes report. This module has no side effects.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 from typing import Literal
@@ -92,6 +92,20 @@ def find_live_copy(locations: Locations, volume: str) -> tuple[VolumeStatus, lis
         return "per-node", copies
     homes = locations.candidates(volume) or copies
     return "unrecorded" if homes else "new", homes
+
+
+def stopping_writes(swarm: SwarmListing) -> Iterator[tuple[SwarmTask, Mount]]:
+    """Yield the writable mounts of the tasks that the Swarm has ended, but that may still write.
+
+    A task on a node that is down is left out, because its state is no longer updated.
+    """
+    # The Swarm ends the tasks of a service a moment after it was removed or scaled to 0.
+    service_ids = {each.id for each in swarm.services if each.is_global or each.replicas}
+    for task in swarm.tasks:
+        is_stopping = task.has_container and not task.is_wanted
+        is_orphan = task.is_active and task.service_id not in service_ids
+        if (is_stopping or is_orphan) and task.node_id in swarm.ready_ids:
+            yield from ((task, mount) for mount in task.template.mounts if not mount.is_read_only)
 
 
 def _is_absent(locations: Locations, volume: str, labelled: Sequence[SwarmNode]) -> bool:
@@ -195,18 +209,9 @@ class _Judge:
 
     @cached_property
     def _stopping_tasks(self) -> dict[str, list[SwarmTask]]:
-        """A task on a node that is down is left out, because its state is no longer updated."""
-        swarm = self.locations.swarm
-        # The Swarm ends the tasks of a service a moment after it was removed or scaled to 0.
-        service_ids = {each.id for each in swarm.services if each.is_global or each.replicas}
         found: dict[str, list[SwarmTask]] = {}
-        for task in swarm.tasks:
-            is_stopping = task.has_container and not task.is_wanted
-            is_orphan = task.is_active and task.service_id not in service_ids
-            if (is_stopping or is_orphan) and task.node_id in swarm.ready_ids:
-                for mount in task.template.mounts:
-                    if not mount.is_read_only:
-                        found.setdefault(self._directory_of(mount), []).append(task)
+        for task, mount in stopping_writes(self.locations.swarm):
+            found.setdefault(self._directory_of(mount), []).append(task)
         return {directory: found[directory] for directory in filter(writers.is_data, found)}
 
     def _directory_of(self, mount: Mount) -> str:

@@ -10,7 +10,7 @@ effects.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 
 from nodeagent.core import json_records
@@ -32,7 +32,6 @@ from nodeagent.shared.records.volume_records import (
     RepositoryRecord,
     VolumeIdentity,
     VolumeRestore,
-    location_constraint,
     location_label,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -143,7 +142,7 @@ class Locations:
 
     def volumes_of(self, service: SwarmService) -> list[str]:
         """Return the volumes of which a service needs the one live copy."""
-        if _wants_copy_per_node(service):
+        if wants_copy_per_node(service):
             return []
         named = named_volumes(service, self.shared)
         volumes = [volume for volume in named if not self.has_own_copy(service, volume)]
@@ -160,13 +159,20 @@ class Locations:
 
         Unrelated services often use a path such as /data, each on its own node.
         """
-        if not path.startswith("/") or _has_pin(service, path):
+        if not path.startswith("/") or pins.has_pin(service, path):
             return False
         others = [each for each in self.mounted_by.get(path, []) if each.name != service.name]
         homes = {node.id for node in self.nodes_of(path)}
         if not others or homes & self.allowed_ids(service):
             return False
         return any(self._are_apart(service, other) for other in others)
+
+    def has_own_copies(self, service: SwarmService, volumes: Collection[str]) -> bool:
+        return any(
+            self.has_own_copy(service, volume)
+            for volume in named_volumes(service)
+            if volume in volumes
+        )
 
     def _are_apart(self, service: SwarmService, other: SwarmService) -> bool:
         """Whether constraints separate two services, or they are unrelated and run apart."""
@@ -187,7 +193,7 @@ class Locations:
             return True
         for service in _writers_or_all(services, volume):
             node_ids = {task.node_id for task in self.swarm.assigned_tasks(service)}
-            if _wants_copy_per_node(service) or (service.replicas > 1 and len(node_ids) > 1):
+            if wants_copy_per_node(service) or (service.replicas > 1 and len(node_ids) > 1):
                 return True
         return volume in self.history.per_node and not any(map(is_pinned, services))
 
@@ -318,7 +324,7 @@ class Locations:
     @cached_property
     def _sources_per_node(self) -> set[str]:
         """The mounts of the services whose specs ask for a copy on each node, even readers."""
-        services = filter(_wants_copy_per_node, self.swarm.services)
+        services = filter(wants_copy_per_node, self.swarm.services)
         return {mount.source for each in services for mount in local_mounts(each)}
 
     @cached_property
@@ -336,14 +342,10 @@ class Locations:
         return SharedStorage.union([each or NOTHING_SHARED for each in parsed])
 
 
-def _wants_copy_per_node(service: SwarmService) -> bool:
+def wants_copy_per_node(service: SwarmService) -> bool:
     """Whether a service's spec spreads its tasks over nodes that each have their own volume."""
     is_spread = service.replicas > 1 and tasks_per_node(service) > 0
     return (service.is_global or is_spread) and not is_pinned(service)
-
-
-def _has_pin(service: SwarmService, volume: str) -> bool:
-    return pins.is_among(location_constraint(volume), service.template.constraints)
 
 
 def _writers_or_all(services: Sequence[SwarmService], volume: str) -> Sequence[SwarmService]:

@@ -10,7 +10,7 @@ from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, pa
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.backup_volumes import named_volumes, single_volumes
-from nodeagent.shared.records.volume_records import location_constraint
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
 from nodeagent.shared.volumes.mounts import is_concurrent, local_mounts
 
 MAX_CHOICES = 5  # nodes that are offered
@@ -20,6 +20,10 @@ LIMIT_OPTION = "--replicas-max-per-node=1"
 def is_among(pin: str, constraints: Iterable[str]) -> bool:
     """Whether a pin is one of these constraints, which the owner may have written with spaces."""
     return any(each.replace(" ", "") == pin for each in constraints)
+
+
+def has_pin(service: SwarmService, volume: str) -> bool:
+    return is_among(location_constraint(volume), service.template.constraints)
 
 
 def lacks_limit(service: SwarmService) -> bool:
@@ -59,14 +63,16 @@ def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint
 
 def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str, *options: str) -> str:
     """Return the command that replaces these constraints with `pin`, which may be ""."""
-    words = ["docker", "service", "update", "--detach"]
-    words += [word for each in unmet for word in ("--constraint-rm", each.text)]
+    words = [word for each in unmet for word in ("--constraint-rm", each.text)]
     if pin and pin not in service.template.constraints:
         words += ["--constraint-add", pin]
     if pin and lacks_limit(service):
         words.append(LIMIT_OPTION)
-    words += options
-    return one_line(shlex.join([*words, service.name]))
+    return update_command(service.name, *words, *options)
+
+
+def update_command(service: str, *options: str) -> str:
+    return one_line(shlex.join(["docker", "service", "update", "--detach", *options, service]))
 
 
 def one_writer_options(service: SwarmService) -> list[str]:
@@ -98,9 +104,14 @@ def stack_file_advice(service: str, replaced: Sequence[str], pin: str) -> str:
 
 
 def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
-    """Return the commands that allow a service to run on the node with its volumes."""
+    """Return the commands that allow a service to run on the node with its volumes.
+
+    The pin of another service's volume is no obstacle, because that volume comes along.
+    """
     commands, others = [], []
     for each in unmet_constraints(service, node):
+        if each.key.startswith(f"{NODE_LABELS}{LOCATION_PREFIX}") and each.wants_equal:
+            continue
         if each.key.startswith(NODE_LABELS) and each.wants_equal:
             label = f"{each.key.removeprefix(NODE_LABELS)}={each.value}"
             commands.append(_update_node(node, "--label-add", label))

@@ -38,6 +38,7 @@ ProblemKind = Literal[
     "ambiguous",
     "unused-lost",  # like `lost`, but no service needs it
     "stray",
+    "split",  # see splits.py
 ]
 #: The kinds that stop the heartbeat, the most urgent first.
 FAULTS: tuple[ProblemKind, ...] = ("two-writers", "deleted", "lost", "wrong-copy")
@@ -61,7 +62,7 @@ class DataProblem:
 
     @property
     def concerns_tasks(self) -> bool:
-        return self.kind not in ("stray", "unused-lost")
+        return self.kind not in ("stray", "unused-lost", "split")
 
     @property
     def is_loss(self) -> bool:
@@ -141,9 +142,8 @@ def _stop_one_writer(conflict: Conflict) -> Fixes:
     if isinstance(other, ContainerWriter):
         return (stops(" && ".join(stop_commands(other)), place=node_place(other.node.name)),)
     if other is writer:
-        options = [*pins.one_writer_options(writer.service), writer.service.name]
-        command = shlex.join(["docker", "service", "update", "--detach", *options])
-        return (stops(one_line(command), place=A_SERVER, updates_service=True),)
+        command = pins.update_command(writer.service.name, *pins.one_writer_options(writer.service))
+        return (stops(command, place=A_SERVER, updates_service=True),)
     # Within a stack, the older service was renamed. Otherwise the newer one is the intruder.
     [command] = stop_commands(other if is_same_stack(writer, other) else writer)
     return (stops(command, place=A_SERVER),)
@@ -194,11 +194,13 @@ def describe_deleted(
 def _without_node(
     locations: Locations, service: SwarmService, own: Sequence[VolumeFacts], directory: str
 ) -> DataProblem | None:
-    location = locations.location_of_service(service)
+    # A restore may have brought back its volumes, but not a bind mount that has no backup.
+    lost = [each for each in own if each.status == "lost"]
+    location = lost[0].location if lost else locations.location_of_service(service)
     statuses, wrong = {each.status for each in own}, locations.wrong_nodes(service)
     if location is None or not ("lost" in statuses or ("down" in statuses and not wrong)):
         return None
-    volumes = tuple(each.name for each in own if each.location)
+    volumes = tuple(each.name for each in lost or own if each.location)
     nodes = locations.swarm.nodes
     targets = [node.name for node in wrong.values() if node.state == "ready"]
     targets += [*pins.suitable_nodes([service], nodes), *pins.suitable_nodes([], nodes)]

@@ -18,6 +18,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import disruption
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import SharedStorage
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
@@ -122,7 +123,7 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
         for hostname in hostnames:
             manager.sh(f"docker node update --availability {availability} {hostname}")
 
-    def create_all() -> list[disruption.LocalData]:
+    def create_all() -> list[LocalData]:
         set_availability("pause", HOSTNAMES[0], HOSTNAMES[2])
         for is_single in (True, False):
             for name, (flags, _) in PLACEMENTS.items():

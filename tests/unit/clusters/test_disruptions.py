@@ -19,6 +19,7 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.update_records import FORCED_SUFFIX
+from nodeagent.shared.records.volume_records import location_constraint, location_label
 from tests.unit.agent.features.updates import test_updates as updates
 from tests.unit.clusters.native import converge, cycle, ready_cluster, run_until_idle
 from tests.unit.clusters.shop import START_FIRST, Shop, template
@@ -48,7 +49,7 @@ def test_a_drain_stops_before_its_first_change_until_the_service_is_pinned() -> 
     create_db(shop.world, "worker21")
     answer = shop.drain("worker21")
     assert (answer.state, [each.service for each in answer.local_data]) == ("stopped", ["db"])
-    assert not shop.swarm.node_labels.get("worker21")
+    assert shop.swarm.node_labels["worker21"] == {location_label("/srv/db"): "true"}  # no cordon
     assert not shop.orchestrator.updates
     pin_db(shop.world, "worker21")
     assert shop.drain("worker21").state == "done"
@@ -109,7 +110,9 @@ def test_a_node_with_data_leaves_only_by_force(node: str, how: str) -> None:
             shop.orchestrator.tick(list(shop["server11"].engine.swarm_nodes()))
         return result.message
 
-    assert f"node.hostname=={node} --replicas-max-per-node=1 db" in leave(is_forced=False)
+    assert f"{location_constraint('/srv/db')} --replicas-max-per-node=1 db" in leave(
+        is_forced=False
+    )
     assert shop.task_nodes("db") == [node]
     assert leave(is_forced=True) == "ready"
 

@@ -8,8 +8,9 @@ import pytest
 
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption as shared_disruption
-from nodeagent.shared.disruption import ClusterView, Disruption, LocalData
+from nodeagent.shared.disruption import ClusterView, Disruption
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import SharedStorage
 from tests.unit.simulation.orchestrator import Task, listed_service
 

@@ -12,6 +12,7 @@ from nodeagent.agent.features.volume_backups.cluster_records import (
     backed_up_volumes,
     read_if_possible,
 )
+from nodeagent.agent.steps.disruption import anonymous_without_backup
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.shared.backups import backup_names, backup_volumes, status_message
@@ -46,7 +47,9 @@ def read_stored_backups(job: BackupJob) -> BackupListing:
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
     missing = backup_volumes.missing_in_swarm(
-        job.host, backed_up_volumes(read_if_possible(job.spec, job.host))
+        job.host,
+        backed_up_volumes(read_if_possible(job.spec, job.host)),
+        anonymous_without_backup(job.spec, job.host),
     )
     listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)
     return backup_command.add_to(listing, job.spec, job.host)

@@ -18,6 +18,7 @@ from nodeagent.agent.features.volume_backups.cluster_records import (
     read_if_possible,
 )
 from nodeagent.agent.steps import quorum
+from nodeagent.agent.steps.disruption import anonymous_without_backup
 from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -97,7 +98,10 @@ class BackupTimer:
         state = current_state(spec.backups, index, host.files, now)
         records = read_if_possible(spec, host)
         backed_up = backed_up_volumes(records)
-        volumes = backup_volumes.missing_in_swarm(host, backed_up) if spec.is_server else None
+        volumes = None
+        if spec.is_server:
+            anonymous = anonymous_without_backup(spec, host)
+            volumes = backup_volumes.missing_in_swarm(host, backed_up, anonymous)
         summary = json_records.dump(
             replace(summarise(spec, index, restored, state), volumes=volumes)
         )

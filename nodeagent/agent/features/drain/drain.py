@@ -46,7 +46,13 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import data_risks, swarm_nodes
-from nodeagent.shared.disruption import LocalData, find_local_data, may_leave_data
+from nodeagent.shared.disruption import (
+    find_anonymous_data,
+    find_local_data,
+    may_leave_data,
+    reported_anonymous,
+)
+from nodeagent.shared.findings import join_first
 from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
@@ -61,6 +67,7 @@ from nodeagent.shared.records.drain_records import (
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.spec.spec import NodeSpec
@@ -112,10 +119,13 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
         _may_need_update(keys, cluster, each, now) for each in services
     )
     movable = [each for each in services if may_leave_data(each, cluster.swarm)]
-    tasks = host.engine.swarm_service_tasks() if are_tasks_listed or movable else ()
+    reported = reported_anonymous(keys, cluster.entries, cluster.swarm)
+    tasks = host.engine.swarm_service_tasks() if are_tasks_listed or movable or reported else ()
+    anonymous = find_anonymous_data(SwarmListing(services, tasks, cluster.swarm), reported)
     shared = disruption.shared_storage_by_node(keys, cluster.entries, cluster.swarm)
     risks = data_risks.find_risks(services, SharedStorage.union(shared.values()))
     at_risk = {risk.service for risk in risks if risk.kind != "ambiguous-name"}
+    at_risk |= {each.service for each in anonymous}  # a move replaces its tasks on all nodes
     listed = tasks if are_tasks_listed else ()
     return replace(
         state,
@@ -124,7 +134,10 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
             replace(each, must_run_once=each.name in at_risk)
             for each in collect(services, listed, keys, cluster.entries)
         ],
-        local_data=find_local_data(SwarmListing(movable, tasks, cluster.swarm), shared),
+        local_data=(
+            *find_local_data(SwarmListing(movable, tasks, cluster.swarm), shared),
+            *anonymous,
+        ),
         data_warnings=[
             *_describe_left_data(movable, tasks, cluster.swarm, shared),
             *(risk.message for risk in risks),
@@ -529,11 +542,11 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
         is_over = not awaited and node.availability == cordon.original_availability
         return DrainStatus(cordon.id, "stopped" if is_over else "moving", cordon.problem)
     if awaited := drain.awaited_services or awaited:
-        names = _join_names([workload.name for workload in awaited])
+        names = join_first([workload.name for workload in awaited], _MAX_NAMES)
         return DrainStatus(cordon.id, "moving", f"waiting for the new tasks of {names}")
     stopping = [each.name for each in drain.workloads if _has_task_stopping_on(each, node)]
     if stopping and node.state == swarm_nodes.READY:
-        names = _join_names(stopping)
+        names = join_first(stopping, _MAX_NAMES)
         return DrainStatus(cordon.id, "moving", f"waiting for the old tasks of {names} to end")
     messages = [
         f"{node.name} {'is drained' if cordon.availability == 'drain' else 'keeps its tasks'}"
@@ -550,12 +563,6 @@ def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:
         if task.node_id == node.id and task.state == "running" and is_to_end:
             return True
     return False
-
-
-def _join_names(names: Sequence[str]) -> str:
-    """Return the first few names, and how many more there are."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 # -- Records of local data

@@ -30,11 +30,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import (
-    LocalData,
-    Objection,
-    drain_objection,
-)
+from nodeagent.shared.disruption import Objection, drain_objection
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MOVE_TIMEOUT_S,
@@ -44,6 +40,7 @@ from nodeagent.shared.records.drain_records import (
     DrainRequest,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.volumes.local_data import LocalData
 
 # -- Moves of one drain
 

@@ -48,6 +48,7 @@ from nodeagent.shared.records.update_records import (
 )
 from nodeagent.shared.service_state import ServiceState, states_of
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.spec.spec import NodeSpec
 
@@ -69,9 +70,7 @@ class RollingUpdateState:
     missing_tasks: int = 0  # of all the Swarm's services
     services: Mapping[str, ServiceState] = field(default_factory=dict)  # by their ids
     in_use: Mapping[str, str] = field(default_factory=dict)  # see `nodes_in_use`
-    local_data: tuple[
-        disruption.LocalData, ...
-    ] = ()  # only while a node holds the slot, or is due for it
+    local_data: tuple[LocalData, ...] = ()  # only while a node holds the slot, or is due for it
 
     @property
     def slot_node_entry(self) -> SwarmNode | None:

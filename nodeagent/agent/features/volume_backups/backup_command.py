@@ -105,7 +105,7 @@ def _listed(repository: RepositoryRecord, volume: VolumeState, *, is_lost: bool)
         volume.services,
         volume.taken_at,
         volume.size,
-        volume.consistency,
+        "incomplete" if volume.lacks else volume.consistency,
         volume.paused_s,
         volume.problems,
         volume.is_stray,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -127,8 +127,20 @@ def block_volume(host: Host, place: Path) -> None:
 
 def place_of(path: Path) -> Path:
     """Return the place of a volume or a bind mount, even if it is blocked."""
-    resolved = str(directories.resolve(path))
-    return Path(resolved.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX))
+    parts = directories.resolve(path).parts  # a bind mount around it may be blocked too
+    return Path(
+        *(each.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX) for each in parts)
+    )
+
+
+def enclosing(places: Mapping[str, Path]) -> dict[str, str]:
+    """Return the outermost volume for each one that is inside another, and is replaced with it."""
+    found = {}
+    for name, place in places.items():
+        outer = [other for other in places if places[other] in place.parents]
+        if outer:
+            found[name] = min(outer, key=lambda other: len(places[other].parts))
+    return found
 
 
 def is_blocked(place: Path) -> bool:

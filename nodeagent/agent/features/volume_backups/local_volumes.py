@@ -8,9 +8,14 @@ from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
-from nodeagent.shared.backups.backup_volumes import DUMP_LABEL, backed_up_mounts, backup_labels
-from nodeagent.shared.records.volume_records import VolumeState
-from nodeagent.shared.volumes.mounts import SharedStorage
+from nodeagent.shared.backups.backup_volumes import (
+    DUMP_LABEL,
+    backed_up_mounts,
+    backup_labels,
+    is_inside,
+)
+from nodeagent.shared.records.volume_records import AnonymousVolume, VolumeState
+from nodeagent.shared.volumes.mounts import SharedStorage, classify_path
 
 Labels = Mapping[str, Mapping[str, str]]  # by the service's name
 
@@ -70,6 +75,19 @@ def select(
     return tuple(sorted(kept, key=lambda state: state.name))
 
 
+def with_gaps(
+    state: VolumeState, containers: Sequence[ListedContainer], anonymous: Sequence[AnonymousVolume]
+) -> VolumeState:
+    """Add the anonymous volumes that a task has below this volume, which seems to contain them."""
+    targets: set[str] = set()
+    for container in containers:
+        own = [each.target for each in anonymous if each.task_id == container.task_id]
+        for mount in container.mounts:
+            if mount.source == state.name:
+                targets.update(t for t in own if PurePosixPath(t).is_relative_to(mount.target))
+    return replace(state, lacks=tuple(sorted(targets)))
+
+
 def is_bind(name: str) -> bool:
     return name.startswith("/")
 
@@ -87,7 +105,7 @@ def users(name: str, containers: Iterable[ListedContainer]) -> list[ListedContai
 def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[VolumeGroup]:
     found: list[VolumeGroup] = []
     for name in names:
-        writers = [each for each in users(name, containers) if _writes_to(each, name)]
+        writers = [each for each in containers if _writes_to(each, name)]
         group = VolumeGroup((name,), tuple(writers))
         for other in [each for each in found if any(map(each.writers.__contains__, writers))]:
             found.remove(other)
@@ -99,9 +117,11 @@ def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[
 
 def _writes_to(container: ListedContainer, name: str) -> bool:
     """Whether a container may write to a volume. One that the owner has paused must stay paused."""
-    writable = [mount for mount in container.mounts if mount.is_writable]
-    is_running = container.state == "running"
-    return is_running and any(PurePosixPath(each.source).is_relative_to(name) for each in writable)
+    sources = [mount.source for mount in container.mounts if mount.is_writable]
+    # Monitoring mounts directories such as /, and does not write to everything below them.
+    outer = [each for each in sources if is_inside(name, each) and classify_path(each) == "data"]
+    is_writer = bool(outer) or any(PurePosixPath(each).is_relative_to(name) for each in sources)
+    return container.state == "running" and is_writer
 
 
 def dump_commands(group: VolumeGroup, labels: Labels) -> dict[str, str]:

@@ -28,6 +28,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import Volume
+from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.shared.backups import backup_volumes, restore_advice
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
@@ -39,7 +40,7 @@ from nodeagent.shared.records.volume_records import (
     location_label,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import locks, node_report, pins
+from nodeagent.shared.volumes import anonymous, locks, node_report, pins
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import has_data
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
@@ -90,6 +91,8 @@ def _with_own_volumes(state: LocationsState, host: Host) -> LocationsState:
     created = {name: text for name, text in identities.items() if text is not None}
     restored = schedule.read_report(files).restored if created else {}
     report = node_report.build_report(volumes, containers, blocked, created, restored)
+    by_name = {each.name: each for each in volumes}
+    report = replace(report, anonymous=anonymous.find_written(containers, by_name, has_new_file))
     if not identity.unidentified(files, volumes, containers):
         return replace(state, report=report)
     return replace(state, report=report, identify_job=host.systemd.unit(identity.JOB.unit))
@@ -240,7 +243,8 @@ class _Recorder:
     def _nodes_after_giving_up(self, volumes: Sequence[str]) -> dict[str, list[SwarmNode]]:
         """Return the nodes for volumes whose data is given up with --empty.
 
-        The label goes to the node on which a service runs, or else to a node on which it may run.
+        The label goes to the node of a service's other volumes, to the node on which it runs, or
+        else to a node on which it may run.
         Without a label, a service that is pinned to the volume could never start. The label of a
         deleted volume stays where it is.
         """
@@ -255,8 +259,10 @@ class _Recorder:
             ]
             pin = location_constraint(volume)
             is_pinned = any(pin in each.template.constraints for each in users)
-            nodes.sort(key=lambda node: (node.id not in running, node.role, node.name))
-            wanted[volume] = [each for each in nodes[:1] if is_pinned or each.id in running]
+            others = [name for each in users for name in self.locations.volumes_of(each)]
+            homes = {node.id for name in others for node in self.locations.nodes_of(name)}
+            nodes.sort(key=lambda n: (n.id not in homes, n.id not in running, n.role, n.name))
+            wanted[volume] = [n for n in nodes[:1] if is_pinned or n.id in running | homes]
         return wanted
 
     def _entry_of(self, node: str, machine_id: str) -> SwarmNode | None:

@@ -12,10 +12,14 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.features.drain import service_updates
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.nodes import parse_constraints
+from nodeagent.machine.swarm.nodes import NODE_LABELS, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups import backup_volumes, holds
-from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
+from nodeagent.shared.records.volume_records import (
+    LOCATION_PREFIX,
+    VolumeRestore,
+    location_constraint,
+)
 from nodeagent.shared.volumes.pins import is_among, lacks_limit
 
 _KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
@@ -29,6 +33,9 @@ def single_node_constraints(service: SwarmService) -> list[str]:
 def pin_of(service: SwarmService, restore: VolumeRestore) -> str:
     """Return the pin that a service has or needs; "" if each of its nodes has its own copy."""
     own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
+    is_follower = service.name in restore.services and backup_volumes.is_single(service)
+    if is_follower and not backup_volumes.named_volumes(service):
+        own = restore.names  # it only reads the files of the others, or shares a socket with them
     pins = list(map(location_constraint, own))
     present = [pin for pin in pins if is_among(pin, service.template.constraints)]
     return next(iter(present or pins), "")
@@ -83,8 +90,10 @@ def _with_pins_of(service: SwarmService, earlier: SwarmService) -> JsonObject:
     kept = [each for each in earlier.template.constraints if each != holds.constraint(service.name)]
     earlier = SwarmService.with_spec(with_constraints(earlier, kept))
     present = service.template.constraints
-    for mount in backup_volumes.backed_up_mounts(earlier):
-        pin = location_constraint(mount.data_name)
+    pins = list(map(location_constraint, backup_volumes.named_volumes(earlier)))
+    if not backup_volumes.named_volumes(service):  # it follows another service's volume
+        pins += [each for each in present if each.startswith(f"{NODE_LABELS}{LOCATION_PREFIX}")]
+    for pin in pins:
         if is_among(pin, present):
             replaced = [each for each in single_node_constraints(earlier) if each not in present]
             return with_pin(earlier, pin, replaced)

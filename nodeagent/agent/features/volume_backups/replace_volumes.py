@@ -39,6 +39,9 @@ log = logging.getLogger(__name__)
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
 _BY_HAND = "restore it with restic itself"
+_UNMOUNT = (
+    f"mount that disk elsewhere and make this path a link to a directory on it, or {_BY_HAND}"
+)
 
 
 class DamagedBackup(HostError):
@@ -58,9 +61,12 @@ class NodeRestore:
     def download(self, granted: GrantedRestore, restic: Restic) -> None:
         """Download the snapshots, keeping any downloads that a killed job has completed."""
         wanted = [(volume, volume.backup) for volume in granted.volumes if volume.backup]
-        outdated = [(volume, b) for volume, b in wanted if not self._has_download(volume.name, b)]
         existing = self.engine.volumes_by_name()
-        places = {volume.name: self._find_place(volume) for volume, _ in wanted}
+        all_places = {volume.name: self._find_place(volume) for volume, _ in wanted}
+        inner = blocking.enclosing(all_places)
+        places = {name: place for name, place in all_places.items() if name not in inner}
+        wanted = [(volume, backup) for volume, backup in wanted if volume.name in places]
+        outdated = [(volume, b) for volume, b in wanted if not self._has_download(volume.name, b)]
         for name, place in places.items():
             if name not in self.result.downloads:
                 is_created = name not in existing and not local_volumes.is_bind(name)
@@ -76,12 +82,24 @@ class NodeRestore:
             restic.try_reading()
         for volume, backup in outdated:
             self._download(volume.name, backup, restic, granted)
+        for name, outer in inner.items():
+            self._check_is_part(all_places[name], outer)
         for image, registry_auth in granted.images.items():
             try:
                 self.engine.pull_if_missing(image, registry_auth)
             except HostError as error:  # the Swarm tries again, perhaps with a login that we lack
                 log.warning("%s", error)
         self._record(state="downloaded")
+
+    def _check_is_part(self, place: Path, outer: str) -> None:
+        """Raise HostError unless a bind mount has arrived inside another, and not as a link."""
+        download = self.result.downloads[outer]
+        if download.inode:
+            top = directories.resolve(self._downloaded(outer, Path(download.place)))
+            path = top / place.relative_to(download.place)
+            if directories.resolve(path) != path or not directories.is_plain(path):
+                cause = f"the backup of {outer} does not contain it"
+                raise HostError("restore", place, cause, f"add --keep {place}, and {_BY_HAND}")
 
     def _is_snapshot_of(self, backup: VolumeBackup, volume: Volume | None, place: Path) -> bool:
         """Whether a directory is the one that was backed up, and has not been emptied since."""
@@ -111,7 +129,7 @@ class NodeRestore:
         else:
             raise HostError("restore", repr(name), "it is not a valid volume name")
         if directories.is_mount_point(path):
-            raise HostError("restore", path, "it is a mount point", _BY_HAND)
+            raise HostError("restore", path, "it is a mount point", _UNMOUNT)
         return path
 
     def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:

@@ -48,8 +48,10 @@ from nodeagent.shared.records.volume_records import (
     AwaitedVolumes,
     VolumeRestore,
     WantedVolume,
+    location_constraint,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.pins import has_pin
 
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S
@@ -312,17 +314,32 @@ def _due_pin(
 ) -> JsonObject | None:
     """Return the spec with a pin that the service needs before it is released; otherwise None.
 
-    That is so if its volumes have changed nodes, or if it does not start.
+    That is so if its volumes have changed nodes, if it does not start, or if the restore of a
+    cluster does not bring back one of its bind mounts.
     """
     for restore in _holding(service, records.restores):
         spec, is_overdue = service.spec, _is_overdue(restore, swarm.all_tasks_of(service), now)
-        if restore.has_succeeded and restore.relocates:
+        if restore.is_automatic and (path := _unrestored_path(service, restore, records, swarm)):
+            spec = pinning.with_pin(service, location_constraint(path))
+        elif restore.has_succeeded and restore.relocates:
             spec = pinning.pinned(service, restore)
         elif is_overdue and _is_recorded_on_target(restore, records, swarm):
             spec = pinning.with_pin(service, pinning.pin_of(service, restore))
         if spec != service.spec:
             return spec
     return None
+
+
+def _unrestored_path(
+    service: SwarmService, restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
+) -> str:
+    """Return a lost bind mount that has no backup, and without which the service could start."""
+    locations = records.locations(swarm)
+    for name in locations.volumes_of(service):
+        is_left_out = name.startswith("/") and name not in restore.names
+        if is_left_out and locations.is_unreachable(name) and not has_pin(service, name):
+            return name
+    return ""
 
 
 def _is_recorded_on_target(

@@ -28,6 +28,7 @@ from nodeagent.shared.records.volume_records import (
 )
 
 POLL_S = 0.2
+_NOT_RENAMED = "keep the data in a directory below it, which can be renamed"
 STOP_DELAY_S = 5.0  # for the Swarm to begin stopping a task
 
 
@@ -55,6 +56,8 @@ class NodeSave:
     def save(self) -> None:
         if self.result.state != "saving":
             places = self._find_places()
+            inner = blocking.enclosing(places)
+            places = {name: place for name, place in places.items() if name not in inner}
             self._update(
                 state="saving",
                 places={name: str(place) for name, place in places.items()},
@@ -65,7 +68,7 @@ class NodeSave:
             for place in places.values():
                 self._set_aside(place)
         sources = {name: self._find_aside(name) or self._asides(places[name])[0] for name in places}
-        backups = self._back_up(sources) if sources else {}
+        backups = self._back_up(sources | self._parts_of(sources)) if sources else {}
         node = self.host.network.hostname()
         lines = [f"{node} keeps the old copy of {name} in {sources[name]}" for name in sources]
         message = "\n".join(lines) if self.granted.changes_node else ""
@@ -95,13 +98,24 @@ class NodeSave:
             is_there = volume is not None or local_volumes.is_bind(name)
             place = blocking.place_of(volume.path if volume else Path("/", name))
             if directories.is_mount_point(place) or (volume and volume.is_device):
-                raise HostError("set aside", name, "it is a device or a mount point")
+                raise HostError("set aside", name, "it is a device or a mount point", _NOT_RENAMED)
             if is_there and directories.is_plain(place):
                 if self.granted.is_move or not directories.is_empty(place):
                     places[name] = place
             elif self.granted.is_move:
                 raise HostError("find", name, "this node does not have it")
         return places
+
+    def _parts_of(self, sources: Mapping[str, Path]) -> dict[str, Path]:
+        """Return the bind mounts that were set aside as a part of these, with their new paths."""
+        parts = {}
+        for name in filter(local_volumes.is_bind, self.granted.names):
+            place = blocking.place_of(Path(name))
+            for outer, source in sources.items():
+                outer_place = Path(self.result.places[outer])
+                if name not in sources and outer_place in place.parents:
+                    parts[name] = source / place.relative_to(outer_place)
+        return {name: path for name, path in parts.items() if directories.is_plain(path)}
 
     def _set_aside(self, place: Path) -> None:
         if not blocking.is_set_aside(place):

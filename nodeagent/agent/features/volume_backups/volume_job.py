@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -39,8 +39,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.machine.volumes.restic import Restic
 from nodeagent.shared.backups import storage
+from nodeagent.shared.backups.backup_volumes import is_inside
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
     BackupRole,
@@ -51,6 +53,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeReport,
     VolumeState,
 )
+from nodeagent.shared.volumes.anonymous import find_written
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -122,8 +125,10 @@ class VolumeJob:
         states = local_volumes.select(
             self.report.volumes, containers, volumes, labels, shared, now, grant.strays
         )
-        blocked = {each.name for each in states if _is_blocked(each.name, volumes)}
-        states = tuple(replace(s, is_active=False) if s.name in blocked else s for s in states)
+        skipped = {each.name for each in states if _has_no_files(each.name, volumes)}
+        states = tuple(replace(s, is_active=False) if s.name in skipped else s for s in states)
+        anonymous = find_written(containers, volumes, has_new_file, labels)
+        states = tuple(local_volumes.with_gaps(each, containers, anonymous) for each in states)
         self._update(volumes=states)
         names = [state.name for state in states if state.is_active]
         if not names:
@@ -270,7 +275,7 @@ class VolumeJob:
                 source = next(each.backup.repository for each in granted.volumes if each.backup)
                 restore.download(granted, self._restic(source, granted.password, grant))
             if task.kind == "exchange":
-                self._exchange(restore)
+                self._exchange(restore, grant)
         except HostError as error:
             settings = settings_digest(self.spec, grant)
             is_damaged = isinstance(error, DamagedBackup)
@@ -282,8 +287,12 @@ class VolumeJob:
                 )
             )
 
-    def _exchange(self, restore: NodeRestore) -> None:
+    def _exchange(self, restore: NodeRestore, grant: Grant) -> None:
         created, existing = restore.exchange(), self.engine.volumes_by_name()
+        wanted = [v.name for each in grant.restores if each.id == restore.id for v in each.volumes]
+        for name in filter(local_volumes.is_bind, set(wanted) - created.keys()):
+            with contextlib.suppress(HostError):  # it has arrived inside another bind mount
+                created[name] = directories.created(Path(name))
         for name in created:
             with contextlib.suppress(HostError):  # the data is in place, so the restore succeeds
                 identity.write(self.host.files, existing.get(name), created[name])
@@ -313,7 +322,9 @@ class VolumeJob:
             if granted.changes_node and result.state in ("saved", "returned"):
                 is_active = result.state == "returned"
                 volumes = tuple(
-                    replace(each, is_active=is_active) if each.name in result.places else each
+                    replace(each, is_active=is_active)
+                    if _is_among(each.name, result.places)
+                    else each
                     for each in volumes
                 )
             self._update(saves=dict(list(saves.items())[-MAX_SAVES:]), volumes=volumes)
@@ -367,8 +378,14 @@ class VolumeJob:
             self.host.consul.transact(Op("set", key, published_text(self.host)))
 
 
-def _is_blocked(name: str, volumes: Mapping[str, Volume]) -> bool:
-    return blocking.is_blocked(volumes[name].path if name in volumes else Path("/", name))
+def _is_among(name: str, names: Collection[str]) -> bool:
+    return name in names or any(is_inside(name, outer) for outer in names)
+
+
+def _has_no_files(name: str, volumes: Mapping[str, Volume]) -> bool:
+    """Whether a volume is blocked, or is a bind mount of a socket, a pipe or a device."""
+    path = volumes[name].path if name in volumes else Path("/", name)
+    return any(map(blocking.is_blocked, (path, *path.parents))) or directories.is_special(path)
 
 
 def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:

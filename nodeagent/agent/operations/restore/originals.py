@@ -21,6 +21,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.judge import stopping_writes
 from nodeagent.shared.volumes.mounts import writes_to
 from nodeagent.spec.spec import NodeSpec
 
@@ -44,7 +45,9 @@ class NewBackups:
 def back_up(spec: NodeSpec, host: Host) -> NewBackups:
     """Back up all volumes, once the tasks that are stopping have stopped; raises HostError."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=STOP_TIMEOUT_S):
-        stopping = _volumes_of_stopping_tasks(SwarmListing.read(host))
+        stopping = frozenset(
+            mount.data_name for _, mount in stopping_writes(SwarmListing.read(host))
+        )
         if not stopping:
             break
     failures = back_up_now(spec, host)
@@ -126,15 +129,3 @@ def _running_writers(planner: VolumePlanner, volumes: Sequence[str]) -> list[str
         if (service.replicas or service.is_global) and not service.is_job
         if any(writes_to(service, volume) for volume in volumes)
     ]
-
-
-def _volumes_of_stopping_tasks(swarm: SwarmListing) -> frozenset[str]:
-    services = {service.id for service in swarm.services}
-    stopping = [
-        task
-        for task in swarm.tasks
-        if task.has_container and task.node_id in swarm.ready_ids
-        if not task.is_wanted or task.service_id not in services
-    ]
-    mounts = [mount for task in stopping for mount in task.template.mounts]
-    return frozenset(mount.data_name for mount in mounts if not mount.is_read_only)

@@ -14,9 +14,11 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.disruption import data_objection, find_anonymous_data, reported_anonymous
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -31,6 +33,21 @@ def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
         heading = f"nothing was changed, because {names} cannot run on {restore.node}."
         lines = [f"{heading} To allow that, run this on a server first:"]
         raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
+
+
+def check_anonymous_volumes(restore: VolumeRestore, locations: Locations) -> None:
+    """Raise RefusedError if a task that would be replaced has data in an anonymous volume."""
+    swarm = locations.swarm
+    reported = reported_anonymous(locations.keys, locations.entries, swarm.nodes)
+    found = find_anonymous_data(swarm, reported)
+    replaced = []
+    for data in found:
+        is_on_its_nodes = data.node in (restore.node, restore.source)
+        is_single = backup_volumes.is_single(swarm.by_name[data.service])
+        if data.service in restore.services and (is_single or is_on_its_nodes):
+            replaced.append(data)
+    if objection := data_objection(replaced, found):
+        raise RefusedError(objection.describe("Then run this again."))
 
 
 def unpinned(restore: VolumeRestore, swarm: SwarmListing) -> list[tuple[SwarmService, JsonObject]]:
@@ -56,7 +73,7 @@ def pin_services(spec: NodeSpec, host: Host, restore: VolumeRestore) -> None:
 
 def stack_file_lines(restore: VolumeRestore, swarm: SwarmListing) -> Iterator[str]:
     """Yield the edits that the stack files need, so that the next deployment finds the volumes."""
-    for service in backup_volumes.users(swarm.by_name, restore.names):
+    for service in [swarm.by_name[name] for name in restore.services if name in swarm.by_name]:
         pinned = SwarmService.with_spec(pinning.pinned(service, restore))
         if pinned.template.constraints != service.template.constraints:
             replaced, pin = (

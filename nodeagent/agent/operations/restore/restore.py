@@ -50,7 +50,7 @@ from nodeagent.shared.backups import (
     restore_advice,
     restore_states,
 )
-from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, option_lines
+from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, left_out_lines, option_lines
 from nodeagent.shared.backups.storage import Storage, StoredBackups, repositories_named
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
@@ -239,6 +239,8 @@ class RestoreOperation:
         if not recording.fits_one_transaction(records, [*chosen, *ended]):
             raise too_large_error(self.request, chosen)
         self._check_replicas(chosen, swarm)
+        for restore in chosen:
+            placement.check_anonymous_volumes(restore, planner.locations)
         moves = list(filter(planner.leaves_node, chosen))
         for move in filter(lambda each: each.changes_node, moves):  # its services still run
             placement.check_admitted(move, swarm)
@@ -269,7 +271,9 @@ class RestoreOperation:
             if {node.name for node in swarm.nodes_of(service)} - targets
         ]
         local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
-        if objection := data_objection([each for each in local_data if each.node in targets]):
+        if objection := data_objection(
+            [each for each in local_data if each.node in targets], local_data
+        ):
             raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
 
     def _describe(self, planner: VolumePlanner, choices: Sequence[Choice]) -> Iterator[str]:
@@ -283,6 +287,7 @@ class RestoreOperation:
         is_kept = all(restore.keeps_existing for restore in restores)
         yield f"This restores{', unless their nodes still have them' if is_kept else ''}:"
         yield from restore_list.plan_lines(restores)
+        yield from left_out_lines(choices)
         for each in choices:
             yield from option_lines(each.skipped, self.request.command)
         if running := sorted({name for each in restores for name in each.services} - set(missing)):

@@ -6,7 +6,7 @@ A task can run on only one node, and would get an empty copy of any volume that 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest, VolumePlanner
@@ -14,6 +14,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.restore_advice import subject_of
 from nodeagent.shared.records.volume_records import VolumeRestore
+from nodeagent.shared.volumes.companions import with_companions
 
 
 def checked(planner: VolumePlanner, restores: Sequence[VolumeRestore]) -> list[VolumeRestore]:
@@ -32,8 +33,7 @@ def checked(planner: VolumePlanner, restores: Sequence[VolumeRestore]) -> list[V
             elif not planner.locations.is_unreachable(volume):
                 commands = _restore_in_place(request, restore, restores, node)
             elif volume not in request.keep:
-                keep = (*request.keep, *left) if request.new_name else request.keep
-                commands = [replace(request, node=restore.node, keep=keep).whole_command]
+                commands = [_restore_with_lost(request, restore, volume, left).whole_command]
             else:
                 continue
             lines = [
@@ -54,6 +54,9 @@ def _left_behind(
         return {}
     locations, left = planner.locations, {}
     users = backup_volumes.users(planner.services, restore.names)
+    users = [each for each in users if not locations.has_own_copies(each, restore.names)]
+    if planner.leaves_node(restore):
+        users = with_companions(locations, users)
     for volume in sorted({name for each in users for name in locations.volumes_of(each)}):
         node = planned.get(volume) or planner.recorded_node(volume)
         if not node and not locations.is_recorded(volume):
@@ -62,6 +65,19 @@ def _left_behind(
         if node not in ("", restore.node):
             left[volume] = node
     return left
+
+
+def _restore_with_lost(
+    request: RestoreRequest, restore: VolumeRestore, volume: str, left: Collection[str]
+) -> RestoreRequest:
+    """Return the request that restores an unreachable volume too, or else gives it up."""
+    if request.new_name:
+        return replace(request, node=restore.node, keep=(*request.keep, *left))
+    if not request.node:
+        return replace(request, node=restore.node)
+    if request.kind == "volume" and restore.services:
+        return request.part_for(restore)
+    return replace(request, keep=(*request.keep, volume))  # it has no backup
 
 
 def _restore_in_place(

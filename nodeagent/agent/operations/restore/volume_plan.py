@@ -30,7 +30,7 @@ from nodeagent.shared.records.volume_records import (
     WantedVolume,
 )
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes import companions, pins
 from nodeagent.shared.volumes.locations import Locations
 
 
@@ -122,7 +122,7 @@ class VolumePlanner:
 
         A volume is restored together with the other volumes of every service that writes to it.
         """
-        subjects = {service.name for service in self.subject.services}
+        subjects = {service.name for service in (*self.subject.services, *self._lost_companions())}
         places = [
             place for service in self.services.values() for place in self._restores_by_node(service)
         ]
@@ -144,6 +144,15 @@ class VolumePlanner:
             services = tuple(sorted({*restore.services, *readers}))
             restores += [replace(restore, volumes=volumes, services=services)] if volumes else []
         return restores
+
+    def _lost_companions(self) -> list[SwarmService]:
+        """Return the services that have to follow the subject to --node from an unreachable one."""
+        if not self.request.node or self.request.new_name:
+            return []
+        locations, present = self.locations, self.swarm.by_name
+        services = [each for each in self.subject.services if each.name in present]
+        found = companions.with_companions(locations, services)
+        return [e for e in found if any(map(locations.is_unreachable, locations.volumes_of(e)))]
 
     def not_begun(self) -> list[VolumeRestore]:
         """Return what `begun` lacks. Release 0.5.0 could be killed between two of its records."""
@@ -298,14 +307,16 @@ class VolumePlanner:
         recorded = [name for each in wanted for name in each.names if self.recorded_node(name)]
         identities = {name: at.identity for name, at in self.locations.history.volumes.items()}
         chooser = choice.Chooser(stored, request.selection, self.now, own, self.services)
-        chooser = replace(chooser, recorded=recorded, identities=identities)
-        choices = [chooser.choose(restore) for restore in wanted]
+        chooser = replace(
+            chooser, recorded=recorded, identities=identities, required=self.subject.volumes
+        )
+        choices = _without_unsaved_binds(chooser, list(map(chooser.choose, wanted)))
         for each in choices:
             if each.missing:
                 raise RefusedError(choice.missing_text(each, request.selection, request.command))
         if reasons := [ambiguity.reason for each in choices for ambiguity in each.ambiguities]:
             raise RefusedError(choice.refusal(reasons, chooser.options(choices), request.command))
-        placed = [self._with_node(each) for each in choices]
+        placed = [self._with_followers(self._with_node(each)) for each in choices]
         targets = [(each.node, name) for each in placed for name in each.names]
         if len(set(targets)) < len(targets):
             raise RefusedError(
@@ -400,6 +411,14 @@ class VolumePlanner:
         return ""
 
     # -- Holds, and earlier restores
+
+    def _with_followers(self, restore: VolumeRestore) -> VolumeRestore:
+        """Add the services without volumes of their own that have to change nodes with these."""
+        if not self.leaves_node(restore):
+            return restore
+        found = companions.with_companions(self.locations, self._services_of(restore))
+        names = [each.name for each in found if not self.locations.volumes_of(each)]
+        return replace(restore, services=tuple(dict.fromkeys([*restore.services, *names])))
 
     def _with_hold_details(
         self, restore: VolumeRestore, batch: Sequence[VolumeRestore]
@@ -501,6 +520,19 @@ class VolumePlanner:
                 earlier, "another restore has taken its place"
             )
         return list(ended.values())
+
+
+def _without_unsaved_binds(
+    chooser: choice.Chooser, choices: list[choice.Choice]
+) -> list[choice.Choice]:
+    """Leave out the restores of nothing but bind mounts without a backup, if there are others."""
+    unsaved = [each for each in choices if chooser.may_leave_out(each)]
+    unsaved = [each for each in unsaved if len(each.missing) == len(each.restore.volumes)]
+    others = [each for each in choices if each not in unsaved]
+    if not others:
+        return choices
+    left_out = [*others[0].left_out, *(name for each in unsaved for name in each.missing)]
+    return [replace(others[0], left_out=left_out), *others[1:]]
 
 
 def undo_commands(done: VolumeRestore, planner: VolumePlanner) -> list[Sequence[str]]:

@@ -40,6 +40,20 @@ def test_which_snapshot_is_restored(others: list[Snapshot], at: str, chosen: str
     assert ([each.snapshot_id for each in found.backups], found.ambiguities) == ([chosen], [])
 
 
+@pytest.mark.parametrize(
+    ("other", "required", "left_out"),
+    [("/srv/files", (), ["/srv/files"]), ("/srv/files", ("/srv/files",), []), ("log", (), [])],
+    ids=["a bind mount", "unless it was asked for", "but no volume"],
+)
+def test_what_is_left_out_if_it_has_no_backup(other, required, left_out):
+    stored = StoredBackups(volumes=storage.volume_backups("w-1", [snapshot("10T10", "consistent")]))
+    chooser = Chooser(stored, Selection(), NOW, ["w-1"], {}, required=required)
+    volumes = (WantedVolume("db", {}), WantedVolume(other, {}))
+    found = chooser.choose(VolumeRestore("", NOW, volumes, ()))
+    assert (list(found.left_out), list(found.missing)) == (left_out, [] if left_out else [other])
+    assert [each.volume for each in found.backups] == (["db"] if left_out else [])
+
+
 def test_a_backup_of_a_volume_from_the_future_comes_with_a_doubt() -> None:
     snapshots = [snapshot("10T10", "consistent"), snapshot("20T10", "consistent")]
     past, future = storage.volume_backups("w-1", snapshots)

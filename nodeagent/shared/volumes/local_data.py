@@ -1,0 +1,97 @@
+"""The record of a service whose next task could start without its data, and how to pin it."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.shared.records.kv_keys import Name, is_name
+from nodeagent.shared.records.volume_records import AnonymousVolume
+from nodeagent.shared.volumes import pins
+
+
+@frozen_dataclass
+class Pinning:
+    """How to pin a service's tasks to their current nodes, without restarting any of them."""
+
+    commands: tuple[str, ...]  # to run on a server
+    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
+
+
+@frozen_dataclass
+class AnonymousData:
+    """An anonymous volume with data, in the form that workers may read."""
+
+    name: Name
+    parts: tuple[Name, ...]  # of its target
+
+    @classmethod
+    def of(cls, volume: AnonymousVolume) -> AnonymousData:
+        parts = volume.target.strip("/").split("/")
+        return cls(volume.name, tuple(each if is_name(each) else "" for each in parts))
+
+    @property
+    def path(self) -> str:
+        """Its target; "" if that has characters that such a record cannot hold."""
+        return "/" + "/".join(self.parts) if all(self.parts) else ""
+
+    def __str__(self) -> str:
+        return "/" + "/".join(each or "…" for each in self.parts)
+
+
+@frozen_dataclass
+class LocalData:
+    """A service that could start away from its data. It holds only names, as workers read it."""
+
+    service: Name
+    node: Name  # where the service has data
+    hostnames: tuple[Name, ...]  # of each task's node, spelled as a constraint needs it
+    label: Name = ""  # the node label that records where its volume is
+    other_node: Name = ""  # another node on which it could run
+    lacks_limit: bool = False  # once it is pinned, scaling it up would start a second writer
+    anonymous: tuple[AnonymousData, ...] = ()  # if there are any, no new task has its data
+    # These three are set only together with `anonymous`.
+    stack: Name = ""
+    is_global: bool = False
+    tasks_with_data: int = 0  # on all nodes
+
+    @property
+    def anonymous_place(self) -> str:
+        """Complete "it has data" for a service with anonymous volumes."""
+        noun = "anonymous volumes" if self.anonymous[1:] else "an anonymous volume"
+        return f"in {noun} at {' and '.join(map(str, self.anonymous))} on {self.node}"
+
+    @property
+    def pinning(self) -> Pinning | None:
+        """How to pin the service; None if its nodes run different numbers of its tasks."""
+        tasks_by_node = Counter(self.hostnames)
+        if len(set(tasks_by_node.values())) != 1:
+            return None
+        if len(tasks_by_node) == 1:
+            constraint = f"node.hostname=={self.hostnames[0]}"
+            if self.label:
+                constraint = f"node.labels.{self.label}==true"
+            options = [pins.LIMIT_OPTION] if self.lacks_limit else []
+            stack_line = _placement(constraint, ", max_replicas_per_node: 1" if options else "")
+            command = pins.update_command(self.service, "--constraint-add", constraint, *options)
+            return Pinning((command,), stack_line)
+        label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
+        commands = [
+            quoted_command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
+            for hostname in tasks_by_node
+        ]
+        constraint = f"node.labels.{label}==true"
+        options = ["--constraint-add", constraint, f"--replicas-max-per-node={limit}"]
+        commands.append(pins.update_command(self.service, *options))
+        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
+
+
+def quoted_command(*words: str) -> str:
+    """Return a quoted shell command: root on a worker can choose any host name."""
+    return one_line(shlex.join(words))
+
+
+def _placement(constraint: str, more_keys: str = "") -> str:
+    return one_line(f"placement: {{constraints: [{constraint}]{more_keys}}}")

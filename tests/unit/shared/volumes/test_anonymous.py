@@ -1,0 +1,95 @@
+"""Which anonymous volumes have data, and what they forbid. The search runs on real files."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from nodeagent.agent.steps.disruption import dump_local_data, parse_local_data
+from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.machine.volumes.new_files import has_new_file
+from nodeagent.shared.disruption import ClusterView, find_anonymous_data, objection
+from nodeagent.shared.records.volume_records import AnonymousVolume
+from nodeagent.shared.volumes.anonymous import find_written
+from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL
+from tests.unit.shared.volumes.cluster import cluster, service
+
+NAME = "a" * 64
+NO_STACK = {"com.docker.stack.namespace": ""}
+
+
+def write_after(path, earlier):
+    """Write a file until its time differs: the kernel's clock for files is coarse."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    while not path.exists() or path.stat().st_ctime_ns <= earlier.stat().st_ctime_ns:
+        path.write_text("text")
+
+
+@pytest.mark.parametrize(
+    ("written", "mount", "labels", "is_data"),
+    [
+        pytest.param("deep/down/rows", {}, {}, True, id="a new file"),
+        pytest.param("README", {}, {}, True, id="a changed file of the image"),
+        pytest.param("", {}, {}, False, id="only the image's files"),
+        pytest.param("rows", {"Destination": "/var/cache/app"}, {}, False, id="a cache"),
+        pytest.param("rows", {}, {DISPOSABLE_LABEL: "true"}, False, id="disposable"),
+        pytest.param("rows", {}, {"com.docker.swarm.service.name": ""}, False, id="not a task"),
+    ],
+)
+def test_a_node_finds_what_its_tasks_have_written(tmp_path, written, mount, labels, is_data):
+    data, started = tmp_path / "volumes" / NAME / "_data", tmp_path / "containers/id/hostname"
+    write_after(data / "README", tmp_path.parent.parent)
+    write_after(started, data / "README")
+    if written:
+        write_after(data / written, started)
+    mounts = [{"Type": "volume", "Name": NAME, "Destination": "/data", "RW": True} | mount]
+    labels = {"com.docker.swarm.service.name": "db", "com.docker.swarm.task.id": "t"} | labels
+    container = {"Id": "id", "State": "running", "Labels": labels, "Mounts": mounts}
+    volumes = {NAME: Volume({"Name": NAME, "Driver": "local", "Mountpoint": str(data)})}
+    found = find_written([ListedContainer(container)], volumes, has_new_file)
+    assert found == ((AnonymousVolume("db", "t", NAME, "/data"),) if is_data else ())
+
+
+def view(listed, reporting=("alder",), target="/data"):
+    """Each reporting node claims data for all tasks of the service, as a worker reads that."""
+    volumes = [AnonymousVolume(listed[0].name, task.id, NAME, target) for task in listed[1]]
+    found = find_anonymous_data(cluster(listed).swarm, dict.fromkeys(reporting, volumes))
+    return ClusterView(local_data=parse_local_data(dump_local_data(found)))
+
+
+@pytest.mark.parametrize("disruption", ["drain", "restart-engine", "reboot", "leave"])
+def test_only_force_replaces_such_a_task(disruption):
+    found = view(service("shop_db"))
+    refusal = objection(found, "alder", disruption)
+    assert refusal is not None
+    assert "deploy the stack shop again with `nodeagent deploy`" in refusal.fix
+    assert objection(found, "alder", disruption, is_forced=True) is None
+    assert objection(found, "birch", disruption) is None
+
+
+def test_an_upgrade_of_the_agent_is_allowed():
+    assert objection(view(service("shop_db")), "alder", "restart-consul") is None
+
+
+def test_a_report_is_judged_again_on_the_server():
+    assert not view(service("shop_db", labels={DISPOSABLE_LABEL: "true"})).local_data
+    assert not view(service("shop_db"), reporting=["birch"]).local_data
+
+
+def test_commands_that_stop_a_service_keep_the_data_of_all_its_tasks():
+    found = view(service("db", on=["alder", "birch"], labels=NO_STACK), ["alder", "birch"])
+    whole = objection(found, "alder", "drain")
+    assert whole is not None
+    before_stop = whole.fix.partition("--replicas=0")[0]
+    assert ("# on alder" in before_stop, "# on birch" in before_stop) == (True, True)
+    assert "--replicas=0" not in replace(whole, elsewhere=()).fix
+
+
+def test_no_command_is_printed_for_a_path_that_workers_cannot_be_told():
+    found = view(service("db", labels=NO_STACK), target="/my data/$(x)")
+    refusal = objection(found, "alder", "drain")
+    assert refusal is not None
+    assert "docker cp" in refusal.fix
+    assert "$(x)" not in json.dumps(refusal.describe(""))
