@@ -132,36 +132,72 @@ class StackRollout:
     def _judge(
         self, service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None
     ) -> ServiceOutcome:
-        name = service.name
         failure = self._last_failure(service, tasks)
-        reason = (safe_line(failure.error) or "its task has exited") if failure else ""
-        # The plan sends a service whose last update has failed, which resets this state.
-        if service.update_state == "rollback_started":
-            return ServiceOutcome(name, "starting", "the update has failed; rolling back", failure)
-        if service.is_rolled_back or service.is_paused:
-            text = "its update is paused" if service.is_paused else "its update was rolled back"
-            return ServiceOutcome(name, "failed", text + f": {reason}" * bool(reason), failure)
-        if (
-            self._deployed.setdefault(name, service.template.container)
-            != service.template.container
-        ):
-            return ServiceOutcome(name, "failed", "another command has changed it meanwhile")
-        if state is None and has_succeeded(service, tasks):
-            return ServiceOutcome(name, "done", "succeeded")
-        if state and not state.is_awaited:
-            return ServiceOutcome(name, "done", state.reason or "up")
-        previous = self.outcomes.get(name)
-        is_new = failure and not (previous and previous.task and previous.task.id == failure.id)
+        return (
+            _judge_update(service, failure)
+            or self._judge_definition(service)
+            or _judge_success(service, tasks, state)
+            or self._judge_trouble(service, tasks, state, failure)
+            or ServiceOutcome(
+                service.name,
+                "starting",
+                _reason(failure) or _progress(service, tasks, state),
+                failure,
+            )
+        )
+
+    def _judge_definition(self, service: SwarmService) -> ServiceOutcome | None:
+        container = service.template.container
+        if self._deployed.setdefault(service.name, container) == container:
+            return None
+        return ServiceOutcome(service.name, "failed", "another command has changed it meanwhile")
+
+    def _judge_trouble(
+        self,
+        service: SwarmService,
+        tasks: Sequence[SwarmTask],
+        state: ServiceState | None,
+        failure: SwarmTask | None,
+    ) -> ServiceOutcome | None:
+        name, reason = service.name, _reason(failure)
         if failure and service.is_job and service.template.restart_condition == "none":
             return ServiceOutcome(name, "failed", f"the job has failed: {reason}", failure)
         if unplaced := [t for t in tasks if t.is_wanted and t.state == "pending" and t.error]:
             return ServiceOutcome(name, "troubled", safe_line(unplaced[0].error))
-        is_idle = not any(task.is_active for task in tasks)
-        if failure and (is_new or is_idle):
+        previous = self.outcomes.get(name)
+        is_known = previous and previous.task and failure and previous.task.id == failure.id
+        if failure and not (is_known and any(task.is_active for task in tasks)):
             return ServiceOutcome(name, "troubled", reason, failure)
         if state and state.state == "failing":
             return ServiceOutcome(name, "troubled", reason or state.reason, failure)
-        return ServiceOutcome(name, "starting", reason or _progress(service, tasks, state), failure)
+        return None
+
+
+def _judge_update(service: SwarmService, failure: SwarmTask | None) -> ServiceOutcome | None:
+    """The plan sends a service whose last update has failed, which resets that state."""
+    if service.update_state == "rollback_started":
+        text = "the update has failed; rolling back"
+        return ServiceOutcome(service.name, "starting", text, failure)
+    if not (service.is_rolled_back or service.is_paused):
+        return None
+    text = "its update is paused" if service.is_paused else "its update was rolled back"
+    if failure:
+        text += f": {_reason(failure)}"
+    return ServiceOutcome(service.name, "failed", text, failure)
+
+
+def _judge_success(
+    service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None
+) -> ServiceOutcome | None:
+    if state is None and has_succeeded(service, tasks):
+        return ServiceOutcome(service.name, "done", "succeeded")
+    if state and not state.is_awaited:
+        return ServiceOutcome(service.name, "done", state.reason or "up")
+    return None
+
+
+def _reason(failure: SwarmTask | None) -> str:
+    return (safe_line(failure.error) or "its task has exited") if failure else ""
 
 
 def _progress(service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None) -> str:
