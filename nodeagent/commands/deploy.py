@@ -74,7 +74,7 @@ def add_timeout_option(parser: argparse.ArgumentParser) -> None:
 
 
 def logins_for(stack: StackSpecs, cluster: RemoteCluster) -> dict[str, str]:
-    from nodeagent.laptop.deploy.images import registry_of
+    from nodeagent.machine.docker.image_names import registry_of
     from nodeagent.machine.docker.logins import read_logins
 
     registries = {registry_of(each.service.template.image) for each in stack.services}

@@ -16,7 +16,7 @@ from nodeagent.laptop.deploy.refusal import Refusal
 from nodeagent.laptop.deploy.specs import NetworkSpec, ServiceSpec, StackSpecs
 from nodeagent.laptop.deploy.translate.ports import node_port_user
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
 
 #: An older Engine drops these fields of a container's spec without a word: the path, the key in the
@@ -42,6 +42,7 @@ def refuse_limits(
     """`nodes` are those on which each service may run."""
     for wanted in stack.services:
         yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()))
+        yield from _refuse_other_platform(wanted, seen)
         yield from _refuse_nodes_ports(wanted, seen)
     for network in stack.networks:
         yield from _refuse_full_network(network, stack, seen)
@@ -63,6 +64,15 @@ def _refuse_newer_fields(
             version = old[0].description.engine_version
             message = f"`{key}` needs Docker {engine}, and {old[0].name} has {version}"
             yield Refusal(wanted.problem(message), ["Upgrade Docker on the nodes, or remove it."])
+
+
+def _refuse_other_platform(wanted: ServiceSpec, seen: Observation) -> Iterator[Refusal]:
+    """The key `platform` becomes a constraint, which would stop the tasks and start none."""
+    for each in parse_constraints(wanted.service.template):
+        is_platform = each.key == "node.platform.arch" and not wanted.service.is_global
+        if is_platform and not any(map(each.is_met_by, seen.swarm.nodes)):
+            advice = "Remove `platform` or that constraint, and use an image for the nodes."
+            yield Refusal(wanted.problem(f"no node meets {each.text}"), [advice])
 
 
 def _is_set(value: Any, path: str) -> bool:

@@ -16,6 +16,7 @@ from nodeagent.laptop.deploy.specs import (
     StackSpecs,
     mounts_engine_socket,
 )
+from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.swarm.nodes import parse_constraints
 from nodeagent.machine.swarm.services import with_constraints
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -62,7 +63,7 @@ def _refuse_images(stack: StackSpecs, chosen: Mapping[str, Image]) -> Iterator[R
         if not image.obstacle or name in reported:
             continue
         reported.add(name)
-        registry, words = images.registry_of(name), redact(image.obstacle[:500]).rstrip(".\n")
+        registry, words = registry_of(name), redact(image.obstacle[:500]).rstrip(".\n")
         advice = ["Deploy again when that is fixed, or load the image on the listed nodes."]
         if image.answer and image.answer.is_refused:
             message = f"{registry} refuses the image {name}: {words}"

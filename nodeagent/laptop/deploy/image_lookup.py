@@ -15,6 +15,7 @@ from nodeagent.laptop.deploy.anonymous_volumes import volume_name
 from nodeagent.laptop.deploy.images import Image, ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget, ImageRequest, NodeImages
+from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -59,7 +60,7 @@ class ImageLookup:
         logins = {}
         for wanted in self.stack.services:
             name = _name_of(wanted)
-            login = self.logins.get(images.registry_of(name), "")
+            login = self.logins.get(registry_of(name), "")
             is_needed = login or images.needs_lookup(wanted, swarm.by_name.get(wanted.name))
             if is_needed and name not in self._answers:
                 logins[name] = login
@@ -113,7 +114,7 @@ class ImageLookup:
 
     def _request(self, wanted: ServiceSpec, image: Image, *, may_pull: bool) -> ImageRequest:
         service, is_accepted = wanted.service, image.answer and image.answer.accepts_login
-        login = self.logins.get(images.registry_of(image.reference), "") if is_accepted else ""
+        login = self.logins.get(registry_of(image.reference), "") if is_accepted else ""
         return ImageRequest(
             image=image.reference,
             login=login,

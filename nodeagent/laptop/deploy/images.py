@@ -9,12 +9,12 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.specs import ServiceSpec
+from nodeagent.machine.docker.image_names import familiar_name
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 
 #: A label of a service: the volumes that its image declares, so that no node has to be asked again.
 VOLUMES_LABEL = "nodeagent.image-volumes"
-_DEFAULT_REGISTRY = "docker.io"
 
 
 @frozen_dataclass
@@ -55,18 +55,9 @@ class _DeclaredVolumes:
     paths: tuple[str, ...]
 
 
-def registry_of(image: str) -> str:
-    first, slash, _ = image.partition("/")
-    is_host = "." in first or ":" in first or first == "localhost" or first != first.lower()
-    return first.removeprefix("index.") if slash and is_host else _DEFAULT_REGISTRY
-
-
 def normalized(image: str) -> str:
     """Return an image's name as Docker's client sends it: short, and with a tag or a digest."""
-    if registry_of(image) == _DEFAULT_REGISTRY:
-        image = image.removeprefix("index.docker.io/").removeprefix("docker.io/")
-        if image.count("/") == 1:
-            image = image.removeprefix("library/")
+    image = familiar_name(image)
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 

@@ -18,6 +18,7 @@ from nodeagent.laptop.deploy.refusal import Refusal, refusal_error
 from nodeagent.laptop.deploy.service_plan import ServiceChange, mode_of, plan_service
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.volume_plan import VolumePlan, VolumePlanner
+from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -122,7 +123,7 @@ def _warn_of_services(changes: Sequence[ServiceChange], seen: Observation) -> It
         if change.keeps_old_login:
             yield f"{change.name} keeps its registry login, since a new one would restart it."
         name = images.normalized(change.wanted.service.template.image)
-        answer, registry = seen.images[change.name].answer, images.registry_of(name)
+        answer, registry = seen.images[change.name].answer, registry_of(name)
         if answer is None:
             continue
         if answer.found is None and images.needs_lookup(change.wanted, change.present):

@@ -19,6 +19,7 @@ from nodeagent.laptop.deploy.object_plan import FileId
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, ServiceSpec
 from nodeagent.laptop.deploy.volume_plan import Additions, VolumePlan
+from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.docker.logins import NO_LOGIN
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
@@ -300,12 +301,12 @@ def _reason_to_force(task: SwarmTask, change: ServiceChange, present: SwarmServi
 
 def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
     """Send the user's login if the service has another one, unless that alone would restart it."""
-    present, registry = change.present, images.registry_of(change.service.template.image)
+    present, registry = change.present, registry_of(change.service.template.image)
     login = _usable_login(change, seen)
     digest = _digest_of(login, seen)
     if present is None or change.action == "replace":
         return _labelled(replace(change, login=login), digest)
-    if registry != images.registry_of(present.template.image):
+    if registry != registry_of(present.template.image):
         return _labelled(replace(change, login=login or NO_LOGIN), digest)
     label = str(present.labels.get(LOGIN_LABEL, ""))
     if not login or label.partition("@")[0] == digest:
@@ -322,11 +323,11 @@ def _with_login(change: ServiceChange, seen: Observation) -> ServiceChange:
 def _usable_login(change: ServiceChange, seen: Observation) -> str:
     """Return the login to store; "" if the service is better off with the one that it has."""
     image, present = seen.images[change.name], change.present
-    registry = images.registry_of(image.reference)
+    registry = registry_of(image.reference)
     login, answer = seen.logins.get(registry, ""), image.answer
     if answer is None or answer.accepts_login:
         return login
-    is_first = present is None or images.registry_of(present.template.image) != registry
+    is_first = present is None or registry_of(present.template.image) != registry
     if answer.found is None:  # if its registry does not answer, a first login replaces nothing
         return login if is_first and not answer.is_refused else ""
     if present is None:

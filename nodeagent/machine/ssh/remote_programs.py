@@ -24,7 +24,7 @@ _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in
 
 
 class EngineRefusal(OSError):
-    def __init__(self, status: int, message: object) -> None:
+    def __init__(self: "EngineRefusal", status: int, message: object) -> None:
         super().__init__(f"the Engine answers {status}: {message}")
         self.status, self.message = status, str(message)
 

@@ -11,6 +11,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.images import RegistryAnswer
 from nodeagent.laptop.deploy.plan_output import plan_json, plan_lines
+from nodeagent.machine.docker.image_names import registry_of
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
 RESTARTS, STAYS = "shop_web: update; its tasks restart", "shop_web: update; no task restarts"
@@ -154,7 +155,7 @@ def test_an_image_changes_only_visibly(swarm, keys, answer, expected):
     ],
 )
 def test_an_image_has_the_name_that_dockers_client_gives_it(written, sent, registry):
-    assert (images.normalized(written), images.registry_of(written)) == (sent, registry)
+    assert (images.normalized(written), registry_of(written)) == (sent, registry)
 
 
 def test_a_new_login_reaches_the_swarm_unless_it_would_restart_a_task(swarm):
@@ -314,6 +315,7 @@ REFUSALS: dict[str, Any] = {
     "cannot change the secret own": web("", "secrets: {word: {name: own, content: other}}"),
     "other `driver_opts`": web(MOUNT, NFS % "new"),
     "port 2222/tcp for SSH": web("ports: ['2222:22']"),
+    "no node meets node.platform.arch == aarch64": web("platform: linux/arm64"),
     "need 302 addresses, and it has 253": web("deploy: {replicas: 300}"),
     "blog_web publishes the port 81/tcp": web("ports: [81:80]"),
     "demo f --prune": web("ports: [80:80]").replace("{web:", "{renamed:"),
