@@ -75,7 +75,7 @@ class SwarmListing:
     def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
         """Return a service's tasks, the oldest first; of a job, those of its last run."""
         tasks = self.all_tasks_of(service)
-        of_last_run = [task for task in tasks if task.job_iteration == service.job_iteration]
+        of_last_run = list(filter(service.is_of_last_run, tasks))
         as_written = sorted(of_last_run, key=lambda task: (task.version, task.updated_at))
         if any(first.updated_at > second.updated_at for first, second in pairwise(as_written)):
             return sorted(as_written, key=lambda task: task.is_active)  # the clock was set back

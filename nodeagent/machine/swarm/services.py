@@ -26,6 +26,10 @@ from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
 
 STACK_LABEL = "com.docker.stack.namespace"
+#: Labels of a service that runs once: shared/jobs.py.
+JOB_LABEL = "nodeagent.job"
+JOB_RESULT_LABEL = "nodeagent.job-result"
+ONE_OFF_LABEL = "nodeagent.one-off"  # of the service in which `exec --new` runs a command
 #: The states in which a task holds its node's ports and reservations.
 ON_NODE_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
@@ -219,7 +223,7 @@ class SwarmService(JsonView):
     virtual_ips = views("Endpoint.VirtualIPs", VirtualIp)
     _networks_of_old_clients = views("Spec.Networks", NetworkReference)  # before API 1.25
 
-    is_replicated = is_present("Spec.Mode.Replicated")  # and not a job
+    _is_replicated_service = is_present("Spec.Mode.Replicated")
     _is_global_service = is_present("Spec.Mode.Global")
     _is_global_job = is_present("Spec.Mode.GlobalJob")
     _is_replicated_job = is_present("Spec.Mode.ReplicatedJob")
@@ -260,7 +264,26 @@ class SwarmService(JsonView):
 
     @property
     def is_job(self) -> bool:
+        """Whether it is one of the Swarm's jobs or of ours, or a service that has been retired."""
+        return self.is_swarm_job or JOB_LABEL in self.labels or self.is_retired
+
+    @property
+    def is_swarm_job(self) -> bool:
         return self._is_replicated_job or self._is_global_job
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether it has run once, and now has a result in place of its tasks."""
+        return JOB_RESULT_LABEL in self.labels and self._is_replicated_service and not self.replicas
+
+    @property
+    def is_one_off(self) -> bool:
+        return ONE_OFF_LABEL in self.labels
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether it has replicas, and is not a job."""
+        return self._is_replicated_service and not self.is_job
 
     @property
     def is_global(self) -> bool:
@@ -303,6 +326,13 @@ class SwarmService(JsonView):
             return False
         before = self.with_spec(self.previous)
         return (before.endpoint_mode, before.ports) != (self.endpoint_mode, self.ports)
+
+    def is_of_last_run(self, task: SwarmTask) -> bool:
+        """Whether a task of a job is not from an earlier run; True for any other service."""
+        if self.is_swarm_job or not self.is_job:
+            return task.job_iteration == self.job_iteration
+        is_removed = task.desired_state == "remove"
+        return task.template.force_update == self.template.force_update and not is_removed
 
     def is_current(self, task: SwarmTask) -> bool:
         """Whether a task has the template that the service has now."""
