@@ -34,6 +34,8 @@ FIFTH = "ac0f0fa5a458e283b2b29e0d70d693d20ba9a090"
 SIXTH = "f5d88bf20602c25786c32a0cab1a6eeaa33dbb47"
 #: The seventh, the first with `deploy`, `move` and volumes' locations. Volumes have no identity.
 SEVENTH = "33563484cff10e6b578959ddf9894f7c1fddb8ab"
+#: The eighth, the last that neither keeps anonymous volumes nor pins bind mounts.
+EIGHTH = "58a5364f5c2200ad7f1ad6ef85b5736e65d832f8"
 THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """

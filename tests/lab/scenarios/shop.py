@@ -12,9 +12,9 @@ name: {stack}
 services:
   {service}:
     image: postgres:17
-    environment: {{POSTGRES_USER: app, POSTGRES_PASSWORD_FILE: /run/secrets/word}}
+    environment: [POSTGRES_USER=app, POSTGRES_PASSWORD_FILE=/run/secrets/word, RELEASE={release}]
     secrets: [word]
-    volumes: [database:/var/lib/postgresql/data]
+    volumes: [{mount}]
     healthcheck: {{test: pg_isready --host 127.0.0.1, interval: 1s, start_period: 10m}}
     deploy: {{endpoint_mode: dnsrr, restart_policy: {{delay: 1s}}}}
 volumes:
@@ -24,11 +24,28 @@ secrets:
 """
 
 
-def write(owner: Owner, service: str = "db", *, stack: str = "shop", volume: str = "") -> str:
-    """Write the stack's file, and return the command that deploys it."""
-    text = STACK.format(stack=stack, service=service, volume=volume)
+def write(
+    owner: Owner,
+    service: str = "db",
+    *,
+    stack: str = "shop",
+    volume: str = "",
+    mount: str = "database:/var/lib/postgresql/data",
+    release: int = 1,
+) -> str:
+    """Write the stack's file, and return the command that deploys it.
+
+    `release` is the value of a variable, so another one restarts the database.
+    """
+    text = STACK.format(stack=stack, service=service, volume=volume, mount=mount, release=release)
     (owner.laptop.home / f"{stack}.yaml").write_text(text)
     return f"nodeagent deploy demo {stack}.yaml"
+
+
+def node_of(owner: Owner, stack: str = "shop") -> Machine:
+    """The one machine on which the stack has a running container."""
+    [node] = [each for each in owner.machines.values() if each.sh(f"docker ps -qf name=^{stack}_")]
+    return node
 
 
 def rename_under_a_client(owner: Owner, node: Machine, new_name: str) -> None:

@@ -12,7 +12,7 @@ import tarfile
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from nodeagent.machine.pki.local_pki import LocalPki
@@ -47,8 +47,13 @@ def accounts(directory: Path) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def started(lab: Lab, directory: Path, *, is_open: bool = False) -> Iterator[Path]:
-    """Have a registry, which wants `ACCOUNT` unless it is open; gives the file with its CA."""
+def started(
+    lab: Lab, directory: Path, *, is_open: bool = False, auth: Mapping[str, object] | None = None
+) -> Iterator[Path]:
+    """Have a registry, which wants `ACCOUNT` unless it is open; gives the file with its CA.
+
+    `auth` replaces that section of its settings, for instance with that of token_server.py.
+    """
     host.prepare(packages={"skopeo": "/usr/bin/skopeo"})
     pki, now = LocalPki(), time.time()
     seed = pki.seed()
@@ -63,7 +68,7 @@ def started(lab: Lab, directory: Path, *, is_open: bool = False) -> Iterator[Pat
         "http": {"addr": ENDPOINT, "tls": {"certificate": str(keys), "key": str(keys)}},
     }
     if not is_open:
-        config["auth"] = accounts(directory)
+        config["auth"] = auth or accounts(directory)
     file = directory / "registry.json"
     file.write_text(json.dumps(config), "utf-8")
 
@@ -92,14 +97,14 @@ def push(lab: Lab, archive: Path, image: str) -> None:
     lab.run("skopeo", "copy", *options, source, target, timeout_s=120)
 
 
-def rebuilt(archive: Path, target: Path) -> Path:
-    """Write the same image as somebody builds it again: with another id."""
+def rebuilt(archive: Path, target: Path, build: str = "again") -> Path:
+    """Write the same image as somebody builds it again: with another id for each `build`."""
     with tarfile.open(archive) as old, tarfile.open(target, "w") as new:
         members = {member.name: old.extractfile(member) for member in old if member.isfile()}
         contents = {name: file.read() for name, file in members.items() if file}
         [manifest] = json.loads(contents.pop("manifest.json"))
         config = json.loads(contents.pop(manifest["Config"]))
-        config["config"]["Labels"] = {"built": "again"}
+        config["config"]["Labels"] = {"built": build}
         text = json.dumps(config).encode()
         manifest["Config"] = f"{hashlib.sha256(text).hexdigest()}.json"
         contents |= {manifest["Config"]: text, "manifest.json": json.dumps([manifest]).encode()}

@@ -1,0 +1,1 @@
+"""What Compose keeps, shares or isolates, `deploy` does too, or it refuses."""
