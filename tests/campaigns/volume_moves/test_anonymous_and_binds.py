@@ -146,9 +146,9 @@ def test_a_service_waits_for_a_bind_mount_that_new_machines_do_not_get_back(owne
     owner.rent({"server2": 12, "worker2": 22})
     server = owner["server2"]
     server.sh("mkdir /srv/media")
-    owner.laptop.type("nodeagent restore demo --machines machines.txt --open --yes")
+    [advice] = owner.refused("nodeagent restore demo --machines machines.txt --open --yes")[-1:]
     assert run_in(server, "one", "cat", "/file") == "5"
-    advice = "nodeagent restore demo media --empty"
+    assert advice == "nodeagent restore demo media --empty"
     wait_for_output(owner, "nodeagent diagnose demo media", advice)
     assert "media" not in volumes.started_containers(server)
     owner.laptop.must(f"{advice} --yes")

@@ -7,7 +7,7 @@ the error ends with the commands that complete the restore.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.cluster_backups import replacements
@@ -27,6 +27,7 @@ from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import STABLE_S, ServiceState, wait_until_up
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 1.0
@@ -150,7 +151,33 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
     if restored.stopped:
         names = ", ".join(sorted(restored.stopped))
         say(one_line(f"Not running at the time of the backup: {names}"))
-    until_up(host, restores, swarm.by_name.keys() - restored.stopped, directory, say)
+    lost = _lost_bind_mounts(records.locations(swarm), restores)
+    for_others = [replace(r, services=tuple(sorted({*r.services} - lost.keys()))) for r in restores]
+    until_up(host, for_others, swarm.by_name.keys() - {*restored.stopped, *lost}, directory, say)
+    if lost:
+        raise RefusedError("\n".join(_describe_lost(lost, directory)))
+
+
+def _lost_bind_mounts(
+    locations: Locations, restores: Sequence[VolumeRestore]
+) -> dict[str, list[str]]:
+    """Return the bind mounts that no restore brings back, by the service that waits for them."""
+    restored = {name for each in restores for name in each.names}
+    held = {name for each in restores for name in each.services}
+    lost = {}
+    for service in locations.swarm.services:
+        paths = [name for name in locations.volumes_of(service) if name.startswith("/")]
+        paths = [name for name in paths if name not in restored and locations.is_unreachable(name)]
+        if paths and (service.name in held or backup_volumes.is_pinned(service)):
+            lost[service.name] = paths
+    return lost
+
+
+def _describe_lost(lost: Mapping[str, Sequence[str]], directory: str) -> Iterator[str]:
+    for service, paths in sorted(lost.items()):
+        yield one_line(f"{service} waits, because there is no backup of {' and '.join(paths)}.")
+        yield "Create that path on its new node, with any files that you have, and then run:"
+        yield f"  {restore_advice.command(directory, service, '--empty')}"
 
 
 def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
