@@ -46,6 +46,10 @@ def add_to(commands: Any) -> None:
     about = "print an override file that replaces what a Swarm cannot do, such as mounting ./data"
     parser.add_argument("--print-fixes", action="store_true", help=about)
     add_switch_option(parser)
+    about = "run N replicas of a service, whatever the file says; 0 stops it; can be repeated"
+    parser.add_argument(
+        "--scale", type=_scale, action="append", default=[], metavar="SERVICE=N", help=about
+    )
 
 
 def add_switch_option(parser: argparse.ArgumentParser) -> None:
@@ -95,6 +99,7 @@ def run(arguments: argparse.Namespace) -> int:
         profiles=arguments.profile,
         env_files=arguments.env_file,
     )
+    project = project.scaled(dict(arguments.scale))
     if arguments.print_fixes:
         print(override_file(project, str(arguments.directory)), end="")
     else:
@@ -145,5 +150,14 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
         command += ["--profile", profile]
     for path in arguments.env_file:
         command += ["--env-file", str(path)]
+    for key, replicas in arguments.scale:
+        command += ["--scale", f"{key}={replicas}"]
     command += switch_options(arguments)
     return [*command, "--prune"] if arguments.prune else command
+
+
+def _scale(text: str) -> tuple[str, int]:
+    key, _, replicas = text.partition("=")
+    if not (key and replicas.isascii() and replicas.isdecimal()):
+        raise argparse.ArgumentTypeError("write a service and its number of replicas, as in web=0")
+    return key, int(replicas)

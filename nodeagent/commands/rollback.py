@@ -39,6 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.laptop.deploy import rollback
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+    from nodeagent.laptop.deploy.observe import observe_services
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import find_manager
 
@@ -50,6 +51,7 @@ def run(arguments: argparse.Namespace) -> int:
     target, directory = DeployTarget(cluster, server), cluster.directory
     history = rollback.known_history(arguments.stack, target.read_releases(arguments.stack), swarm)
     if arguments.list:
+        history = history.as_seen(observe_services(history.stack, swarm, target))
         cluster.say("\n".join(rollback.list_releases(history)))
         return Exit.OK
     release = rollback.choose_release(history, arguments.to, directory)
@@ -61,7 +63,8 @@ def run(arguments: argparse.Namespace) -> int:
             "rollback",
             str(directory.path),
             history.stack,
-            f"--to={release.number}",
+            "--to",
+            str(release.number),
             *["--yes"] * arguments.yes,
             *switch_options(arguments),
         ],

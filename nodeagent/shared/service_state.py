@@ -22,6 +22,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.swarm_listing import SwarmListing
 
 STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
@@ -207,6 +208,8 @@ def _describe(task: SwarmTask) -> str:
 
 def has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:
     """Whether a job's last run, which has these tasks, has completed for each replica or node."""
+    if result := JobResult.of(job):
+        return not result.error
     completed = [task for task in tasks if task.state == "complete"]
     if not job.is_global:
         return len(completed) >= job.replicas
@@ -217,8 +220,14 @@ def job_result(job: SwarmService, tasks: Sequence[SwarmTask]) -> tuple[JobState,
     """Return the state of a job's last run, and the last error of its tasks."""
     if has_succeeded(job, tasks):
         return "succeeded", ""
+    if result := JobResult.of(job):
+        return "failed", safe_line(result.error)
     error = next((safe_line(task.error) for task in reversed(tasks) if task.error), "")
-    if not tasks or any(task.is_active for task in tasks):
+    is_running = any(task.is_active for task in tasks)
+    if not job.is_swarm_job:  # a failed task is wanted until the Swarm has decided on a restart
+        is_running = any(task.is_wanted for task in tasks)
+        is_running |= len({task.slot for task in tasks}) < job.replicas
+    if is_running or not tasks:
         return "running", error
     return "failed", error or "its task was stopped"
 

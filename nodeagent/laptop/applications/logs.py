@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Literal, NamedTuple
 
@@ -24,8 +24,10 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.parallel import RETRY_S
+from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.ssh.running_script import RunningScript
+from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.swarm_listing import SwarmListing
 
 SILENCE_S = 15.0  # without a heartbeat, until a node is named; ssh needs 10 s to give up a login
@@ -111,11 +113,25 @@ def read_logs(cluster: RemoteCluster, request: LogRequest) -> Iterator[str | Log
         arguments = (cluster, machine, _node_query(selection, request), messages)
         threading.Thread(target=_read_node, args=arguments, daemon=True).start()
     names = [machine.name for machine in machines]
-    merger = _Merger(_LineFormat.for_tasks(swarm, selection, names), request.follows, awaited, down)
+    kept = [each for each in _kept_lines(selection, request) if not only or each[0] == only.name]
+    line_format = _LineFormat.for_tasks(swarm, selection, [*names, *(node for node, _ in kept)])
+    merger = _Merger(line_format, request.follows, awaited, down)
     received = _receive(messages, names)
-    yield from merger.earlier_lines(received)
+    yield from merger.earlier_lines(kept, received)
     if request.follows:
         yield from merger.new_lines(received)
+
+
+def _kept_lines(selection: Selection, request: LogRequest) -> Iterator[tuple[str, Message]]:
+    """Yield what retired jobs have kept of their logs, each line with its node."""
+    for service in selection.services:
+        result = JobResult.of(service)
+        for log in result.logs if result else ():
+            lines = [line.partition(" ") for line in log.text.splitlines()]
+            for written, _, text in lines[max(len(lines) - request.max_lines, 0) :]:
+                at = read_time(written)
+                if at >= request.since and log.task.startswith(selection.task_prefix):
+                    yield log.node, Message("line", text, log.task, at_ns=int(at * 10**9))
 
 
 # -- One node
@@ -208,6 +224,7 @@ class _LineFormat:
         widths = []
         for service in selection.services:
             slot = max((task.slot for task in selection.tasks_of(swarm, service)), default=0)
+            slot = max(slot, (JobResult.of(service) or JobResult()).wanted)
             widths.append(len(_replica(f"{service.name}.{slot}")))
         return cls(max(widths), max(map(len, nodes), default=0))
 
@@ -235,13 +252,14 @@ class _Merger:
     _unreadable: set[str] = field(default_factory=set)
 
     def earlier_lines(
-        self, received: Iterator[tuple[str, Message]]
+        self, kept: Sequence[tuple[str, Message]], received: Iterator[tuple[str, Message]]
     ) -> Iterator[str | LogProblem | None]:
-        lines = []
+        """The container of a job that has just been retired may still exist."""
+        lines, retired = list(kept), {message.task for _, message in kept}
         while self.awaited:
             node, message = next(received)
             if message.kind == "line":
-                lines.append((node, message))
+                lines += [] if message.task in retired else [(node, message)]
             elif node in self.awaited or self.follows:  # otherwise its session has simply ended
                 yield self._problem(node, message)
         for node, message in sorted(lines, key=lambda each: each[1].at_ns):

@@ -16,6 +16,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import is_source_of
+from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import keys_of, records_below
 from nodeagent.shared.records.volume_records import RepositoryRecord
 from nodeagent.shared.service_state import Ages, job_result, may_complete, state_of
@@ -125,7 +126,7 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
     # A task that has failed was restarted if its slot has a later task.
     replaced = [task for slot in swarm.slots_of(service) for task in slot[:-1]]
     ports = service.allocated_ports or service.ports
-    return ServiceRow(
+    row = ServiceRow(
         name=service.name,
         stack=service.stack,
         is_job=service.is_job,
@@ -141,6 +142,9 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
         created_at=service.created_at,
         updated_at=service.updated_at,
     )
+    if result := JobResult.of(service):
+        return replace(row, completed=result.completed, wanted=result.wanted, nodes=result.nodes)
+    return row
 
 
 def _wanted_tasks(swarm: SwarmListing, service: SwarmService, tasks: Sequence[SwarmTask]) -> int:

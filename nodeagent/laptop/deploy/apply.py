@@ -13,21 +13,24 @@ from functools import cached_property
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.redaction import redact
-from nodeagent.laptop.deploy import fields
 from nodeagent.laptop.deploy.handover import Handover, TimedOut
+from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan import Plan
-from nodeagent.laptop.deploy.rollout import ServiceOutcome, StackRollout
+from nodeagent.laptop.deploy.retirement import Retirement
+from nodeagent.laptop.deploy.rollout import EXITED, ServiceOutcome, StackRollout
 from nodeagent.laptop.deploy.service_plan import ServiceChange
 from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest, ServiceRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
+from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared import service_state
 from nodeagent.shared.swarm_listing import SwarmListing
 
 POLL_S = 1.0
 RETRY_S = 10.0
+PRINTED_LOG_LINES = 10
 #: The Swarm has changed the service's version meanwhile, or has yet to release a port.
 _TRANSIENT_REFUSALS = ("out of sequence", "is already in use")
 
@@ -38,28 +41,36 @@ class Applier:
 
     plan: Plan
     target: DeployTarget
+    changes: LockedChanges
     directory: ClusterDirectory
     clock: Clock
     say: Callable[[str], None]
-    confirm_lock: Callable[[], None]
     timeout_s: float  # applies separately to tasks that stop, and to each group of services
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
+    retirement: Retirement
     kept_files: Collection[FileId] = ()  # the configs and secrets of stored releases
     _unsent: list[ServiceChange] = field(default_factory=list)
 
     def run(self) -> SwarmListing:
         """Return the listing in which all services are up; raises RefusedError and HostError."""
-        rollout = self._begin()
+        try:
+            listing = self._send_and_follow(self._begin())
+        except RefusedError:
+            with contextlib.suppress(HostError, RefusedError):  # the agents retire them otherwise
+                self.retirement.retire_idle(self.target.read_swarm()[0])
+            raise
+        self.retirement.retire_idle(listing)
+        self._remove_unused_files(listing)
+        return listing
+
+    def _send_and_follow(self, rollout: StackRollout) -> SwarmListing:
         while True:
             while ready := self._ready(rollout):
                 self._send_services(ready, rollout)
             self._make_room_unless_awaiting_job(rollout)
             listing = self._follow(rollout)
             if not (self._unsent or rollout.unfinished):
-                break
-        self._check_stored_specs(listing)
-        self._remove_unused_files(listing)
-        return listing
+                return listing
 
     def _begin(self) -> StackRollout:
         """Make the changes that affect no running task."""
@@ -67,21 +78,26 @@ class Applier:
         self._unsent = [each for each in plan.services if each.action != "unchanged"]
         if self._unsent or plan.objects.requests or plan.volumes.removed:
             self.say(f"Deploying stack {plan.stack.name} through {self.target.server.name}.")
-        self.confirm_lock()
         self._send(plan.objects.requests, [])
         self._handover.prepare_nodes()
         ended = {task.id for task in plan.seen.swarm.tasks if task.has_ended}
-        return StackRollout(list(self._unchanged), ended, self.say)
+        return StackRollout(
+            names=list(self._unchanged),
+            earlier_tasks=ended,
+            say=self.say,
+            specs={each.name: each.spec for each in plan.services},
+            on_trial=[each.name for each in plan.services if each.is_on_trial],
+        )
 
     @cached_property
     def _handover(self) -> Handover:
         return Handover(
             plan=self.plan,
             target=self.target,
+            changes=self.changes,
             directory=self.directory,
             clock=self.clock,
             say=self.say,
-            confirm_lock=self.confirm_lock,
             timeout_s=self.timeout_s,
         )
 
@@ -131,7 +147,6 @@ class Applier:
             self._handover.make_room()
         self._make_room_unless_awaiting_job(rollout)
         self._handover.remove_replaced(changes)
-        self.confirm_lock()
         self._send([], list(map(self._request, changes)))
         rollout.names.extend(change.name for change in changes)
 
@@ -144,6 +159,8 @@ class Applier:
             return request
         if present in self.plan.volumes.stopped:  # by now, it is scaled to 0 or removed
             return replace(request, id=present.id) if present.is_replicated else request
+        if change.runs_again:  # an agent may have retired it since the plan was made
+            return replace(request, id=present.id)
         return replace(request, id=present.id, expected=present.spec)
 
     def _send(self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]) -> None:
@@ -151,7 +168,7 @@ class Applier:
         if not (objects or services):
             return
         for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=RETRY_S):
-            result = self.target.send(objects, services)
+            result = self.changes.send(objects, services)
             sent_services = services[: max(result.count - len(objects), 0)]
             objects, services = objects[result.count :], services[len(sent_services) :]
             names = {request.name for request in sent_services}
@@ -175,20 +192,34 @@ class Applier:
             self.target.read_swarm, self.clock, timeout_s
         ):
             rollout.update(listing, states, self.clock.monotonic())
+            self._stop_exited(rollout, listing)
             if self._ready(rollout) or not (self._unsent or rollout.unfinished):
                 return listing
             if rollout.failed and not self._can_continue(rollout):
                 raise RefusedError(self._report(rollout, f"the deployment of {stack} has failed:"))
         title = f"stack {stack} is not up after {timeout_s:g} s; the Swarm keeps trying:"
-        advice = "To wait longer, deploy again with --timeout S."
-        raise TimedOut(f"{self._report(rollout, title)}\n{advice}")
+        raise TimedOut(self._report(rollout, title))
+
+    def _stop_exited(self, rollout: StackRollout, listing: SwarmListing) -> None:
+        """Stop a program that may be meant to run once, within the Swarm's restart delay."""
+        for name in rollout.exited:
+            service = listing.by_name.get(name)
+            if service and not service.is_retired:
+                self.retirement.retire(listing, service, EXITED)
 
     def _report(self, rollout: StackRollout, title: str) -> str:
         """Print the diagnosis and the logs, and return the message that ends the command."""
         failing = [each for each in rollout.unfinished if each.state != "starting" or each.task]
         self._explain(failing if rollout.failed else rollout.unfinished)
         lines = [one_line(f"  {each.name}: {each.text}") for each in rollout.unfinished]
-        return "\n".join([title, *lines, *self._describe_unsent()])
+        lines += self._describe_unsent()
+        if rollout.exited:
+            lines.append(
+                f"Say in the file what {' and '.join(rollout.exited)} should do: write "
+                '`restart: "no"` to run once in each deployment, or `restart: always` to be '
+                "restarted whenever it exits."
+            )
+        return "\n".join([title, *lines])
 
     def _describe_unsent(self) -> Iterator[str]:
         stopped = self.plan.volumes.stopped if self._handover.has_made_room else ()
@@ -205,33 +236,28 @@ class Applier:
     def _explain(self, culprits: Sequence[ServiceOutcome]) -> None:
         # The logs are read first, because the Swarm keeps only the last few tasks of a crash loop.
         tasks = {each.name: each.task for each in culprits if each.task and each.task.container_id}
-        logs = {name: self.target.read_log(task.id) for name, task in tasks.items()}
-        with contextlib.suppress(HostError):
-            self.explain(culprits[0].name if len(culprits) == 1 else self.plan.stack.name)
+        logs = {name: self._last_lines(task) for name, task in tasks.items()}
+        # `diagnose` knows nothing about a service that was stopped because it had exited.
+        if names := [each.name for each in culprits if each.text != EXITED]:
+            with contextlib.suppress(HostError):
+                self.explain(names[0] if len(names) == 1 else self.plan.stack.name)
         for name in (name for name in logs if logs[name]):
             self.say(f"The last lines in the log of {name}:")
             self.say("\n".join(f"  {one_line(line[:500])}" for line in logs[name]))
 
-    # -- Afterwards
+    def _last_lines(self, task: SwarmTask) -> list[str]:
+        log = self.retirement.logs.get(task.id) or self.target.read_log(task.id)
+        lines = [line.partition(" ")[2] for line in log.splitlines()]
+        return redact("\n".join(lines)).splitlines()[-PRINTED_LOG_LINES:]
 
-    def _check_stored_specs(self, listing: SwarmListing) -> None:
-        """An Engine drops a field that it does not know, even one that we know nothing about."""
-        for change in self.plan.services:
-            found = fields.differences(listing.by_name[change.name].spec, change.spec)
-            lost = [each.name for each in found if each.part == "task"]
-            # The Swarm stores the networks' ids in place of their names.
-            if lost := [name for name in lost if not name.startswith("networks ")]:
-                message = (
-                    f"{change.name} runs without {', '.join(lost)}, which Docker did not store"
-                )
-                raise RefusedError(one_line(f"{message}: upgrade Docker, or remove that key"))
+    # -- Afterwards
 
     def _remove_unused_files(self, listing: SwarmListing) -> None:
         """Remove old configs and secrets. The Swarm refuses if one is now in use again."""
         used = used_files(listing.services).union(self.kept_files)
         for kind, name in (each for each in self.plan.objects.other_versions if each not in used):
             try:
-                self.target.run_docker(kind, "rm", "--", name)
+                self.changes.run_docker(kind, "rm", "--", name)
                 self.say(one_line(f"Removed the unused {kind} {name}."))
             except HostError as error:
                 self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))

@@ -18,13 +18,16 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply import Applier
 from nodeagent.laptop.deploy.completion import complete
+from nodeagent.laptop.deploy.handover import TimedOut
 from nodeagent.laptop.deploy.image_lookup import ImageLookup
+from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
 from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
 from nodeagent.laptop.deploy.release_recorder import ReleaseRecorder
 from nodeagent.laptop.deploy.releases import FAILED, UP, History, Release
+from nodeagent.laptop.deploy.retirement import Retirement
 from nodeagent.laptop.deploy.rollback import refuse_empty_volumes
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
@@ -138,7 +141,7 @@ class Deployment:
         is_needed = involves_data(stack, swarm)
         consul = self.target.consul(is_patient=is_needed)
         lock = DataLock(consul, self._keys, self.clock, self._claim(stack, swarm))
-        confirm: Callable[[], None] = lock.confirm if is_needed else lambda: None
+        confirm: Callable[[], None] = lock.confirm
         with contextlib.ExitStack() as held:
             try:
                 held.enter_context(lock.held(self.say, self.request.timeout_s))
@@ -146,6 +149,8 @@ class Deployment:
                 if is_needed:
                     raise
                 self.say("Continuing without a lock, because Consul does not answer.")
+                confirm = _without_lock
+            lock.consul = self.target.consul(is_patient=True)  # an election must not end it
             yield confirm
 
     def _claim(self, stack: StackSpecs, swarm: SwarmListing) -> Claim:
@@ -241,42 +246,61 @@ class Deployment:
             raise RefusedError(
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )
-        confirm_lock()
-        recorder = ReleaseRecorder(self._stack.name, self.target, self.say)
+        changes = LockedChanges(self.target, confirm_lock)
+        recorder = ReleaseRecorder(self._stack.name, self.target, changes, self.say)
         history = recorder.store(plan, self.request.rollback_to)
         try:
-            after = self._apply(plan, history, confirm_lock)
+            after = self._apply(plan, history, changes)
         except RefusedError as error:
+            with contextlib.suppress(HostError):
+                confirm_lock()  # otherwise the history may have changed, and with it the advice
             recorder.set_result(history, FAILED)
-            raise self._with_way_back(error, history) from None
+            raise type(error)("\n".join([str(error), *self._next_steps(error, history)])) from None
+        confirm_lock()  # otherwise another command may have begun to replace this release
+        recorder.set_result(history, UP, after)
         self._say_conflicts(replace(plan.seen.locations, swarm=after))
         for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
             self.say(one_line(warning))
         self.say(Done(f"Stack {self._stack.name} is up."))
-        # Last, so that running an interrupted rollback again never goes back another release.
-        recorder.set_result(history, UP)
 
-    def _apply(
-        self, plan: Plan, history: History, confirm_lock: Callable[[], None]
-    ) -> SwarmListing:
+    def _apply(self, plan: Plan, history: History, changes: LockedChanges) -> SwarmListing:
+        retirement = Retirement({*history.service_names, *plan.stack.by_name}, self.target, changes)
+        if self.request.rollback_to:
+            # The others are sent or removed, which a changed spec or id would prevent.
+            left_alone = history.service_names.intersection(plan.stack.inactive_services)
+            replace(retirement, names=left_alone).retire_idle(plan.seen.swarm)
         return Applier(
             plan=plan,
             target=self.target,
+            changes=changes,
             directory=self.directory,
             clock=self.clock,
             say=self.say,
-            confirm_lock=confirm_lock,
             timeout_s=self.request.timeout_s,
             explain=self.request.explain,
+            retirement=retirement,
             kept_files=history.files,
         ).run()
 
-    def _with_way_back(self, error: RefusedError, history: History) -> RefusedError:
-        current, previous = history.current, history.previous
-        if current is None or current.result == UP or previous is None:
-            return error
-        command = self.directory.command("rollback", history.stack)
-        return type(error)(f"{error}\nTo return to release {previous.number}:\n  {command}")
+    def _next_steps(self, error: RefusedError, history: History) -> Iterator[str]:
+        """Each command names its release, since the history may change before it is typed."""
+        command, current = list(self.request.command), history.current
+        if isinstance(error, TimedOut):
+            yield "To wait longer:"
+            yield f"  {shlex.join([*command, '--timeout', f'{2 * self.request.timeout_s:g}'])}"
+        elif self.request.rollback_to:
+            yield "To try again:"
+            yield f"  {shlex.join(command)}"
+        if self.request.rollback_to or current is None or current.result == UP:
+            return
+        if previous := history.previous:
+            yield f"To return to release {previous.number}:"
+            words = (history.stack, "--to", str(previous.number))
+            yield f"  {self.directory.command('rollback', *words)}"
+
+
+def _without_lock() -> None:
+    """Stands in for the confirmation of a lock."""
 
 
 def _volume_names(stack: StackSpecs) -> set[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.service_plan import ServiceChange
 from nodeagent.laptop.deploy.target import DeployTarget
@@ -32,10 +33,10 @@ class Handover:
 
     plan: Plan
     target: DeployTarget
+    changes: LockedChanges
     directory: ClusterDirectory
     clock: Clock
     say: Callable[[str], None]
-    confirm_lock: Callable[[], None]
     timeout_s: float  # for tasks to stop
     has_made_room: bool = False
 
@@ -46,9 +47,9 @@ class Handover:
         for node, path in volumes.directories:
             missing.setdefault(node.id, (node, []))[1].append(path)
         for node, paths in missing.values():
-            self.target.make_directories(node, paths)
+            self.changes.make_directories(node, paths)
         if commands := self._label_commands():
-            self.target.run(" && ".join(commands))
+            self.changes.run(" && ".join(commands))
 
     def needs_room(self, change: ServiceChange) -> bool:
         """Whether a service may need a volume or a port of one that has to stop."""
@@ -66,32 +67,28 @@ class Handover:
         if self.has_made_room:
             return
         volumes = self.plan.volumes
-        if volumes.stopped or volumes.removed or volumes.carries:
-            self.confirm_lock()
         for carry in (each for each in volumes.carries if each.destination):
-            self.target.hold_volume(carry.node, carry.volume)
+            self.changes.hold_volume(carry.node, carry.volume)
         self.has_made_room = True
         for service in volumes.stopped:
             if service.is_replicated:
-                self.target.run_docker("service", "scale", "--detach", f"{service.name}=0")
+                self.changes.run_docker("service", "scale", "--detach", f"{service.name}=0")
             else:
-                self.target.run_docker("service", "rm", service.id)
+                self.changes.run_docker("service", "rm", service.id)
         if volumes.removed:
-            self.target.run_docker("service", "rm", *(service.id for service in volumes.removed))
+            self.changes.run_docker("service", "rm", *(service.id for service in volumes.removed))
         if volumes.taken_over or volumes.carries:
             self._wait_until_stopped(self._earlier_writers)
         for carry in volumes.carries:
-            self.confirm_lock()
-            self.target.carry_volume(carry.node, carry.volume, carry.destination, carry.labels)
+            self.changes.carry_volume(carry.node, carry.volume, carry.destination, carry.labels)
 
     def remove_replaced(self, changes: Sequence[ServiceChange]) -> None:
         """Remove the services that change their mode, and wait for their tasks."""
         ids = {each.present.id for each in changes if each.present and each.action == "replace"}
         if not ids:
             return
-        self.confirm_lock()
         if present := ids & {each.id for each in self.target.read_swarm()[0].services}:
-            self.target.run_docker("service", "rm", *sorted(present))
+            self.changes.run_docker("service", "rm", *sorted(present))
         self._wait_until_stopped(
             lambda swarm: [task for task in live_tasks(swarm) if task.service_id in ids]
         )

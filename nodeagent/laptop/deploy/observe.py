@@ -13,7 +13,7 @@ from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import anonymous_mounts, has_data, is_disposable, local_mounts
@@ -66,6 +66,13 @@ def observe(
         logins=logins,
         ssh_ports=sorted({*engine.ssh_ports, *target.login_ports()}),
     )
+
+
+def observe_services(stack: str, swarm: SwarmListing, target: DeployTarget) -> Observation:
+    """Return an observation without anything about data or images."""
+    own = [service for service in swarm.services if service.stack == stack]
+    engine = target.read_engine([each.network_id for service in own for each in service.networks])
+    return Observation(Locations(swarm, keys_of(""), {}), target.server.name, engine)
 
 
 def involves_data(stack: StackSpecs, swarm: SwarmListing) -> bool:

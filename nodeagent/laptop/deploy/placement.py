@@ -237,7 +237,7 @@ class Placement:
             if not possible and volume.status == "new" and volume.name not in records:
                 continue
             if not possible:
-                targets = list(filter(_is_available, nodes))
+                targets = [node for node in nodes if node.is_available]
                 return self.advice.on_other_node(user, members, volume, homes, targets)
             if volume.name not in records and self._is_ambiguous(volume, possible):
                 return self.advice.ambiguous(user, volume)
@@ -252,7 +252,7 @@ class Placement:
         volumes: Sequence[VolumeFacts],
         allowed: Sequence[SwarmNode],
     ) -> list[SwarmNode] | VolumeRefusal:
-        nodes = list(filter(_is_available, allowed))
+        nodes = [node for node in allowed if node.is_available]
         for volume in (each for each in volumes if each.name in self.directories.paths):
             path = self.directories.paths[volume.name]
             unasked = [node for node in allowed if self.directories.state(node, path) is None]
@@ -280,7 +280,7 @@ class Placement:
         for service in members:
             if 0 < tasks_per_node(service) * len(nodes) < service.replicas:
                 allowed = _allowed([service], self.locations.swarm.nodes)
-                others = [each for each in allowed if _is_available(each) and each not in nodes]
+                others = [each for each in allowed if each.is_available and each not in nodes]
                 return self.advice.too_few_copies(service, volumes, nodes, others)
         return None
 
@@ -289,7 +289,7 @@ class Placement:
     ) -> VolumeRefusal | None:
         """Choose a node for services without data. If it fails, a deployment chooses another."""
         swarm = self.locations.swarm
-        allowed = list(filter(_is_available, _allowed(members, swarm.nodes)))
+        allowed = [node for node in _allowed(members, swarm.nodes) if node.is_available]
         if not allowed:
             return self.advice.no_node(members, sources[0], ())
         nodes = self._usable(members, allowed)
@@ -359,7 +359,3 @@ def _is_spread(service: SwarmService) -> bool:
 
 def _allowed(services: Sequence[SwarmService], nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
     return [node for node in nodes if not any(pins.unmet_constraints(s, node) for s in services)]
-
-
-def _is_available(node: SwarmNode) -> bool:
-    return node.state == "ready" and node.availability == "active"

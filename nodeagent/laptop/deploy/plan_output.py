@@ -95,12 +95,14 @@ def _summary(change: ServiceChange) -> str:
     if change.action == "replace":
         return "remove and create again, because a Swarm cannot change its mode"
     if change.action == "run":
-        return "run the job again"
+        return "run the job again" if service.is_job else "run again"
     if change.action == "unchanged":
         is_updating = bool(change.restarted)
         return "unchanged" + "; an earlier update is still restarting its tasks" * is_updating
-    if service.is_job:
+    if service.is_job and service.replicas:
         return "update, and run the job"
+    if change.runs_again and service.replicas:
+        return "update, and run again"
     if not change.restarted:
         return "update; no task restarts"
     if change.kept:

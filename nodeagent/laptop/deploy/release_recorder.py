@@ -9,24 +9,34 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import releases
+from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.releases import UNFINISHED, UP, Content, History, Release
 from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.service_state import states_of
+from nodeagent.shared.swarm_listing import SwarmListing
 
 
 @frozen_dataclass
 class ReleaseRecorder:
     stack: str
     target: DeployTarget
+    changes: LockedChanges
     say: Callable[[str], None]
 
     def store(self, plan: Plan, rollback_to: Release | None) -> History:
         """Return the history whose current release is the plan's; raises HostError."""
         history, content = self._read(), releases.planned_content(plan)
+        if history.as_seen(plan.seen) is not history:  # its own command has ended too early
+            self.set_result(history, UP, plan.seen.swarm)
+            history = self._read()
         if rollback_to:
             content = replace(rollback_to.content, rollback_to=rollback_to.number)
-        if history.current and content.is_same_as(history.current.content):
+        current = history.current
+        # A rollback is always marked as one, so that a second one does not go further back.
+        is_marked = current and (current.content.rollback_to or not rollback_to)
+        if current and is_marked and content.is_same_as(current.content):
             return self._without_surplus(history)
         if not releases.fits(content):
             self.say("Warning: this release is too large to be stored for `rollback`.")
@@ -34,16 +44,26 @@ class ReleaseRecorder:
         contents = [(content, UNFINISHED)]
         if running := self._first_release(history, plan):
             contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
-        if error := self.target.send(history.additions(contents), []).error:
+        if error := self.changes.send(history.additions(contents), []).error:
             raise HostError("store a release of", self.stack, one_line(error))
         return self._without_surplus(self._read())
 
-    def set_result(self, history: History, result: str) -> None:
+    def set_result(self, history: History, result: str, swarm: SwarmListing | None = None) -> None:
+        """Record how the current release has ended; for one that is up, also what `swarm` runs."""
         current = history.current
-        if current is None or current.result in (UP, result):
+        if current is None:
+            return
+        replicas, finished = {}, []
+        for service in swarm.services if swarm else ():
+            if service.name in current.content.replicas:
+                replicas[service.name] = service.replicas
+                has_ended = service.is_retired or (swarm and has_done_its_work(swarm, service))
+                finished += [service.name] if has_ended else []
+        request = current.with_result(result, replicas, finished)
+        if request is None:
             return
         try:
-            error = self.target.send([current.with_result(result)], []).error
+            error = self.changes.send([request], []).error
         except HostError as failure:
             error = failure.cause
         if error:
@@ -59,7 +79,7 @@ class ReleaseRecorder:
         own = [
             states[each.id]
             for each in swarm.services
-            if each.stack == self.stack and not each.is_job
+            if each.stack == self.stack and not (each.is_job or each.is_one_off)
         ]
         is_up = own and all(each.has_its_tasks or not each.is_awaited for each in own)
         if history.releases or not is_up:
@@ -70,5 +90,5 @@ class ReleaseRecorder:
     def _without_surplus(self, history: History) -> History:
         """Releases go before their secrets do, so each listed release can be deployed."""
         if history.surplus:
-            self.target.run_docker("config", "rm", "--", *(each.name for each in history.surplus))
+            self.changes.run_docker("config", "rm", "--", *(each.name for each in history.surplus))
         return history

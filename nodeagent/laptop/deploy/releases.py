@@ -10,8 +10,8 @@ import base64
 import copy
 import hashlib
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field, replace
 from functools import cached_property
 
 from nodeagent.core import json_records
@@ -28,15 +28,27 @@ from nodeagent.laptop.deploy.specs import IMAGE_LABEL, Condition
 from nodeagent.laptop.deploy.target import ObjectRequest
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, with_constraints
+from nodeagent.machine.swarm.services import (
+    JOB_RESULT_LABEL,
+    STACK_LABEL,
+    SwarmService,
+    with_constraints,
+)
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
+from nodeagent.shared.service_state import Ages, has_succeeded, state_of
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 
 KEPT_RELEASES = 5
 RESULT_LABEL = "nodeagent.release-result"
+#: JSON: the numbers of replicas that later deployments have set, since that alone is no release.
+REPLICAS_LABEL = "nodeagent.release-replicas"
+#: The services other than jobs that have run once and ended, separated by commas.
+FINISHED_LABEL = "nodeagent.release-finished"
 UNFINISHED, FAILED, UP = "unfinished", "failed", "up"
 MAX_BYTES = 500 * 1024 - 1  # of a config in Docker 20.10
+_OUR_LABELS = (PARTNERS_LABEL, LOGIN_LABEL, VOLUMES_LABEL, JOB_RESULT_LABEL)
 _MAX_PREFIX = 40  # of the stack's name, in a config's name of at most 64 characters
 
 
@@ -67,14 +79,40 @@ class Content:
             old, new = earlier.services.get(name), self.services.get(name)
             if old is None or new is None:
                 yield name, ["added" if new else "removed"]
-                continue
-            found = [str(each) for each in fields.differences(old.spec, new.spec)]
-            found = [each for each in found if IMAGE_LABEL not in each]
-            if found or old.spec.get("Mode", {}).keys() != new.spec.get("Mode", {}).keys():
-                yield name, found or ["mode: changed"]
+            elif found := _changes(old.spec, new.spec):
+                yield name, list(map(str, found))
 
     def is_same_as(self, other: Content) -> bool:
-        return next(self.changes_since(other), None) is None
+        """Whether they are the same release. The numbers of replicas may differ."""
+        if self.services.keys() != other.services.keys():
+            return False
+        pairs = [(each.spec, other.services[name].spec) for name, each in self.services.items()]
+        found = [each for own, others in pairs if own != others for each in _changes(own, others)]
+        return all(each.name.endswith("replicas") for each in found)
+
+    @cached_property
+    def replicas(self) -> dict[str, int]:
+        """Of the replicated services."""
+        return {each.name: each.replicas for each in self.swarm_services if each.is_replicated}
+
+    @property
+    def runs_anything(self) -> bool:
+        has_global = any(each.is_global and not each.is_job for each in self.swarm_services)
+        return has_global or any(self.replicas.values())
+
+    def scaled(self, replicas: Mapping[str, int]) -> Content:
+        services = dict(self.services)
+        for name in self.replicas.keys() & replicas.keys():
+            mode = {"Replicated": {"Replicas": replicas[name]}}
+            services[name] = replace(services[name], spec={**services[name].spec, "Mode": mode})
+        return replace(self, services=services)
+
+
+@frozen_dataclass
+class _Replicas:
+    """The value of REPLICAS_LABEL."""
+
+    services: Mapping[str, int]
 
 
 @frozen_dataclass
@@ -98,11 +136,26 @@ class Release:
     def created_at(self) -> float:
         return read_time(self.entry.get("CreatedAt"))
 
-    def with_result(self, result: str) -> ObjectRequest:
+    @property
+    def finished(self) -> list[str]:
+        """The services that are known to run once, although they are not jobs."""
+        return str(self.entry["Spec"]["Labels"].get(FINISHED_LABEL, "")).split(",")
+
+    def with_result(
+        self, result: str, replicas: Mapping[str, int], finished: Collection[str]
+    ) -> ObjectRequest | None:
+        """Return the request that records these; None if they are known. A stop is not recorded."""
         spec = self.entry["Spec"]
+        labels = {**spec["Labels"], RESULT_LABEL: UP if self.result == UP else result}
+        running = {**self.content.replicas, **{name: it for name, it in replicas.items() if it}}
+        if running != self.content.replicas:
+            labels[REPLICAS_LABEL] = json_records.dump(_Replicas(running))
+        if not set(finished) <= set(self.finished):
+            labels[FINISHED_LABEL] = ",".join(sorted({*finished, *self.finished} - {""}))
+        if labels == spec["Labels"]:
+            return None
         path = f"/configs/{self.entry['ID']}/update?version={self.entry['Version']['Index']}"
-        body = {**spec, "Labels": {**spec["Labels"], RESULT_LABEL: result}}
-        return ObjectRequest(self.name, path, body)
+        return ObjectRequest(self.name, path, {**spec, "Labels": labels})
 
 
 @frozen_dataclass
@@ -122,7 +175,9 @@ class History:
             if number.isdecimal():
                 numbers.append(int(number))
                 if content := _decode(entry["Spec"].get("Data", "")):
-                    releases.append(Release(entry, int(number), content))
+                    label = entry["Spec"]["Labels"].get(REPLICAS_LABEL)
+                    later = json_records.parse(_Replicas, label) or _Replicas({})
+                    releases.append(Release(entry, int(number), content.scaled(later.services)))
         return cls(stack, sorted(releases, key=lambda each: each.number), max(numbers))
 
     @property
@@ -131,17 +186,43 @@ class History:
 
     @property
     def previous(self) -> Release | None:
-        """The last release that was up, and differs from the current one."""
-        for release in self.releases[-2::-1]:
-            if release.result == UP and not release.content.is_same_as(self.releases[-1].content):
-                return release
-        return None
+        """The last other release that was up and ran something, and that no rollback has left."""
+        excluded = [each.content for each in self.releases[-1:]]
+        suitable: list[Release] = []
+        for release in reversed(self.releases):
+            content = release.content
+            is_excluded = any(map(content.is_same_as, excluded))
+            if release.result == UP and content.runs_anything and not is_excluded:
+                suitable.append(release)
+            if content.rollback_to:
+                left = [r for r in self.releases if content.rollback_to < r.number < release.number]
+                excluded += [each.content for each in left if not each.content.is_same_as(content)]
+        if not suitable:
+            return None
+        # Release 0.6.0 has stored a stop for maintenance as a release of its own.
+        twins = [each for each in suitable if each.content.is_same_as(suitable[0].content)]
+        return min(twins, key=lambda each: list(each.content.replicas.values()).count(0))
 
     @property
     def surplus(self) -> list[Release]:
         """The releases to remove. Failed deployments never push out the last good release."""
-        last_up = [each for each in self.releases if each.result == UP][-1:]
+        good = [each for each in self.releases if each.result == UP and each.content.runs_anything]
+        last_up = good[-1:]
         return [each for each in self.releases[:-KEPT_RELEASES] if each not in last_up]
+
+    @property
+    def service_names(self) -> set[str]:
+        return {name for each in self.releases for name in each.content.services}
+
+    def as_seen(self, seen: Observation) -> History:
+        """Return the history in which the current release is up, if the Swarm shows that."""
+        current = self.current
+        if current is None or current.result == UP or not is_up(current.content, seen):
+            return self
+        spec = current.entry["Spec"]
+        spec = {**spec, "Labels": {**spec["Labels"], RESULT_LABEL: UP}}
+        current = replace(current, entry={**current.entry, "Spec": spec})
+        return replace(self, releases=[*self.releases[:-1], current])
 
     @property
     def files(self) -> set[FileId]:
@@ -165,6 +246,13 @@ class History:
             }
             requests.append(ObjectRequest(name, "/configs/create", body))
         return requests
+
+
+def _changes(old: JsonObject, new: JsonObject) -> list[fields.Difference]:
+    found = [each for each in fields.differences(old, new) if IMAGE_LABEL not in each.name]
+    if old.get("Mode", {}).keys() != new.get("Mode", {}).keys():
+        found.insert(0, fields.Difference("mode", "task", "changed"))
+    return found
 
 
 def fits(content: Content) -> bool:
@@ -206,12 +294,45 @@ def _resolved_spec(change: ServiceChange) -> JsonObject:
 def running_content(stack: str, seen: Observation) -> Content:
     """Return the stack as it runs, for a stack that was deployed without storing a release."""
     services = {}
-    for service in (each for each in seen.swarm.services if each.stack == stack):
+    for present in (each for each in seen.swarm.services if each.stack == stack):
+        if present.is_one_off:
+            continue
+        service = SwarmService.with_spec(jobs.spec_of_last_run(present))
         constraints = [
             each for each in holds.other_constraints(service) if LOCATION_PREFIX not in each
         ]
         spec = with_network_names(with_constraints(service, constraints), seen)
-        ours = (PARTNERS_LABEL, LOGIN_LABEL, VOLUMES_LABEL)
-        labels = {key: value for key, value in service.labels.items() if key not in ours}
+        labels = {key: value for key, value in service.labels.items() if key not in _OUR_LABELS}
         services[service.name] = StoredService({**spec, "Labels": labels})
     return Content(services)
+
+
+def is_up(content: Content, seen: Observation) -> bool:
+    """Whether the Swarm runs a release now, whatever has become of the command that sent it."""
+    swarm, ages = seen.swarm, Ages(seen.engine.now)
+    for stored in content.swarm_services:
+        present = swarm.by_name.get(stored.name)
+        if content.rollback_to and (stored.is_job or (present and present.is_job)):
+            continue  # a rollback does not run it
+        if present is None or not _has_definition(present, stored, seen):
+            return False
+        if present.is_job:
+            is_done = has_succeeded(present, swarm.tasks_of(present))
+        else:
+            is_stopped = stored.replicas and not present.replicas
+            is_done = not (is_stopped or state_of(swarm, present, ages).is_awaited)
+        if not is_done:
+            return False
+    return True
+
+
+def _has_definition(present: SwarmService, stored: SwarmService, seen: Observation) -> bool:
+    """The placement is left out, because it depends on the cluster."""
+    is_converted = stored.is_swarm_job and not present.is_swarm_job
+    wanted = jobs.as_service(stored) if is_converted else stored.spec
+    found = fields.differences(with_network_names(present.spec, seen), wanted)
+    return not any(
+        each.part in ("task", "endpoint")
+        or (each.name.startswith("deploy.labels") and each.name.split()[1] not in _OUR_LABELS)
+        for each in found
+    )

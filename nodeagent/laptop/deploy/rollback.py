@@ -5,7 +5,9 @@ This module has no side effects.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import get_args
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, UsageError
@@ -14,13 +16,16 @@ from nodeagent.laptop.deploy.object_plan import used_files
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.read.project import Place
 from nodeagent.laptop.deploy.refusal import Refusal, unknown_stack_error
-from nodeagent.laptop.deploy.releases import UNFINISHED, History, Release
-from nodeagent.laptop.deploy.specs import FileSpec, NetworkSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.releases import Content, History, Release
+from nodeagent.laptop.deploy.specs import Condition, FileSpec, NetworkSpec, ServiceSpec, StackSpecs
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import JOB_LABEL, SwarmService
 from nodeagent.shared.backups.backup_volumes import named_volumes
+from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.swarm_listing import SwarmListing
 
+_STRICTNESS = get_args(Condition)
 _ENGINES_NETWORKS = ("host", "bridge", "none")
 
 
@@ -38,9 +43,9 @@ def choose_release(history: History, number: int | None, directory: ClusterDirec
     """Return the release to deploy; raises UsageError or RefusedError if there is none."""
     current, listing = history.releases[-1], directory.command("rollback", history.stack, "--list")
     by_number = {release.number: release for release in history.releases}
-    interrupted = current.content.rollback_to if current.result == UNFINISHED else 0
-    if interrupted and number in (None, interrupted):
-        return by_number.get(interrupted, current)
+    # Repeating a rollback only finishes it, even if its release is no longer stored.
+    if (target := current.content.rollback_to) and number in (None, target):
+        return replace(by_number.get(target, current), number=target, content=current.content)
     if number is None:
         if history.previous is None:
             raise RefusedError(
@@ -57,14 +62,13 @@ def choose_release(history: History, number: int | None, directory: ClusterDirec
 def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
     """Jobs are left as they are. Configs and secrets are referred to as if they were external."""
     content, place = release.content, Place(f"release {release.number}")
-    jobs = {each.name for each in (*content.swarm_services, *swarm.services) if each.is_job}
-    jobs &= content.services.keys()
+    jobs = {each.name for each in content.swarm_services if _runs_once(each, release, swarm)}
     services = [
         ServiceSpec(
             name.removeprefix(f"{stack}_"),
             place,
             stored.spec,
-            {other: it for other, it in stored.depends_on.items() if other not in jobs},
+            _dependencies(name, content, jobs),
             keeps_digest=True,
         )
         for name, stored in content.services.items()
@@ -80,10 +84,39 @@ def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
         for kind, name in sorted(used_files([each.service for each in services]))
     ]
     notes = [f"This returns stack {stack} to release {release.number} of {_time(release)}."]
+    if content.rollback_to == release.number:
+        notes.append("That repeats the last rollback. Any other release needs --to.")
     if jobs:
         notes.append(f"Jobs are not run again, and not undone: {', '.join(sorted(jobs))}.")
     inactive = [*jobs, *content.others]
     return StackSpecs(stack, services, networks, files, inactive_services=inactive, notes=notes)
+
+
+def _runs_once(stored: SwarmService, release: Release, swarm: SwarmListing) -> bool:
+    """A migration that has become a job since must not run in a loop again either."""
+    present = swarm.by_name.get(stored.name)
+    if stored.is_job or stored.name in release.finished:
+        return True
+    if present is None:
+        return False
+    if present.is_swarm_job or JOB_LABEL in present.labels:
+        return True
+    has_run = present.is_retired or has_done_its_work(swarm, present)
+    return has_run and stored.template.restart_condition != "any"
+
+
+def _dependencies(name: str, content: Content, jobs: Collection[str]) -> dict[str, Condition]:
+    """Return what a service waits for. In place of a job, that is what the job waits for."""
+    found: dict[str, Condition] = {}
+    pending, seen = [name], {name}
+    while pending:
+        for other, condition in content.services[pending.pop()].depends_on.items():
+            if other not in jobs:
+                found[other] = max(condition, found.get(other, condition), key=_STRICTNESS.index)
+            elif other not in seen:
+                seen.add(other)
+                pending.append(other)
+    return found
 
 
 def refuse_empty_volumes(
@@ -103,11 +136,12 @@ def refuse_empty_volumes(
 
 def list_releases(history: History) -> Iterator[str]:
     """Yield the lines of `--list`, the newest release first."""
+    previous = None if history.releases[-1].content.rollback_to else history.previous
     for index, release in reversed(list(enumerate(history.releases))):
         remarks = [release.result]
         if release.content.rollback_to:
             remarks.append(f"a rollback to {release.content.rollback_to}")
-        if release is history.current or release is history.previous:
+        if release is history.current or release is previous:
             remarks.append("current" if release is history.current else "previous")
         yield one_line(f"Release {release.number}, {_time(release)}: {', '.join(remarks)}")
         if index == 0:

@@ -10,10 +10,12 @@ from typing import Literal, get_args
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import safe_line
+from nodeagent.laptop.deploy import fields
 from nodeagent.laptop.deploy.specs import Condition
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.service_state import ServiceState, has_succeeded, may_complete
+from nodeagent.shared import jobs
+from nodeagent.shared.service_state import ServiceState, has_succeeded, job_result, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
 
 # How long a service may keep failing. Tasks that exit may need another service, so their time
@@ -23,6 +25,7 @@ EXITED_PATIENCE_S = 30.0
 # A service's name resolves only once it is healthy, so its dependants wait for that, too. If they
 # only need it to have started, they wait no longer than this: its health may depend on them.
 STARTED_PATIENCE_S = 15.0
+EXITED = "it has exited with 0, and was stopped because it has no `restart`"
 
 
 @frozen_dataclass
@@ -42,8 +45,10 @@ class StackRollout:
     names: list[str]
     earlier_tasks: Collection[str]  # the ids of tasks that had ended before the deployment
     say: Callable[[str], None]
+    specs: Mapping[str, JsonObject] = field(default_factory=dict)  # that are meant to run
+    on_trial: Collection[str] = ()  # new services, which may be meant to run only once
     outcomes: dict[str, ServiceOutcome] = field(default_factory=dict)
-    _deployed: dict[str, JsonObject] = field(default_factory=dict)  # each container's spec
+    exited: list[str] = field(default_factory=list)  # those on trial that have exited with 0
     _troubled_since_s: dict[str, float] = field(default_factory=dict)
     _container_since_s: dict[str, float] = field(default_factory=dict)
     _met: dict[str, Collection[Condition]] = field(default_factory=dict)
@@ -134,7 +139,8 @@ class StackRollout:
     ) -> ServiceOutcome:
         failure = self._last_failure(service, tasks)
         return (
-            _judge_update(service, failure)
+            self._judge_trial(service, tasks)
+            or _judge_update(service, failure)
             or self._judge_definition(service)
             or _judge_success(service, tasks, state)
             or self._judge_trouble(service, tasks, state, failure)
@@ -146,11 +152,35 @@ class StackRollout:
             )
         )
 
-    def _judge_definition(self, service: SwarmService) -> ServiceOutcome | None:
-        container = service.template.container
-        if self._deployed.setdefault(service.name, container) == container:
+    def _judge_trial(
+        self, service: SwarmService, tasks: Sequence[SwarmTask]
+    ) -> ServiceOutcome | None:
+        name = service.name
+        if name in self.exited:
+            return self.outcomes[name]
+        new = [task for task in tasks if task.id not in self.earlier_tasks]
+        completed = [task for task in new if task.state == "complete"]
+        if name not in self.on_trial or not completed:
             return None
-        return ServiceOutcome(service.name, "failed", "another command has changed it meanwhile")
+        self.exited.append(name)
+        return ServiceOutcome(name, "failed", EXITED, completed[0])
+
+    def _judge_definition(self, service: SwarmService) -> ServiceOutcome | None:
+        """Another command may have changed it, or an Engine dropped a field that it lacks."""
+        sent = self.specs.get(service.name)
+        if sent is None:
+            return None
+        stored = SwarmService.with_spec(jobs.spec_of_last_run(service))
+        found = fields.differences(stored.spec, sent)
+        names = [each.name for each in found if each.part in ("task", "endpoint")]
+        # The Swarm stores the networks' ids in place of their names.
+        names = [name for name in names if not name.startswith("networks ")]
+        if SwarmService.with_spec(sent).replicas and not stored.replicas:
+            names.append("replicas")
+        if not names:
+            return None
+        text = f"its definition is not the one that was sent: it differs in {', '.join(names)}"
+        return ServiceOutcome(service.name, "failed", text)
 
     def _judge_trouble(
         self,
@@ -160,10 +190,13 @@ class StackRollout:
         failure: SwarmTask | None,
     ) -> ServiceOutcome | None:
         name, reason = service.name, _reason(failure)
-        if failure and service.is_job and service.template.restart_condition == "none":
-            return ServiceOutcome(name, "failed", f"the job has failed: {reason}", failure)
+        result, error = job_result(service, tasks) if service.is_job else ("", "")
+        if result == "failed":
+            return ServiceOutcome(name, "failed", f"the job has failed: {error}", failure)
         if unplaced := [t for t in tasks if t.is_wanted and t.state == "pending" and t.error]:
             return ServiceOutcome(name, "troubled", safe_line(unplaced[0].error))
+        if result:  # its restart policy limits its attempts
+            return None
         previous = self.outcomes.get(name)
         is_known = previous and previous.task and failure and previous.task.id == failure.id
         if failure and not (is_known and any(task.is_active for task in tasks)):

@@ -23,7 +23,8 @@ from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.docker.logins import NO_LOGIN
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_force_update
+from nodeagent.machine.swarm.services import JOB_LABEL, SwarmService, SwarmTask, with_force_update
+from nodeagent.shared import jobs
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 
@@ -37,7 +38,7 @@ _MODES = {
     "GlobalJob": "global-job",
 }
 
-#: `replace` removes a service and creates it again. `run` runs an unchanged job again.
+#: `replace` removes a service and creates it again. `run` runs an unchanged one once more.
 Action = Literal["unchanged", "create", "update", "replace", "run"]
 
 
@@ -57,6 +58,7 @@ class ServiceChange:
     reason: str = ""  # for sending it, or for leaving it alone, if no difference shows that
     login: str = field(default="", repr=False)  # to send; "" keeps the present one
     keeps_old_login: bool = False
+    runs_again: bool = False  # it is meant to run once, and has run before
 
     @property
     def name(self) -> str:
@@ -66,8 +68,16 @@ class ServiceChange:
     def service(self) -> SwarmService:
         return SwarmService.with_spec(self.spec)
 
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether it has never been up, and its file does not say what an exit with 0 means."""
+        is_new = self.present is None or self.present.is_retired
+        return is_new and not (self.wanted.has_restart or self.service.is_job)
+
 
 def mode_of(service: SwarmService) -> str:
+    if JOB_LABEL in service.labels:
+        return "job"
     modes = nested_object(service.spec, "Mode")
     return next((name for key, name in _MODES.items() if modes.get(key) is not None), "replicated")
 
@@ -80,6 +90,9 @@ def plan_service(
     _set_image(spec, seen.images[wanted.name])
     _name_versions(spec, names)
     _add_pins(spec, volumes.additions[wanted.name])
+    if wanted.service.is_job:
+        nodes = [node for node in volumes.nodes.get(wanted.name, ()) if node.is_available]
+        spec = jobs.as_service(SwarmService.with_spec(spec), max(len(nodes), 1))
     change = ServiceChange(wanted, "create", spec, present)
     if present:
         is_stopped = any(each.name == wanted.name for each in volumes.stopped)
@@ -146,18 +159,20 @@ def _compare(
     *,
     is_stopped: bool,
 ) -> ServiceChange:
-    found = _differences(with_network_names(present.spec, seen), change.spec)
+    found = _differences(with_network_names(jobs.spec_of_last_run(present), seen), change.spec)
     tasks = [task for task in seen.swarm.tasks_of(present) if task.is_active]
     before, after = mode_of(present), mode_of(change.service)
     if before != after:
         found.insert(0, Difference("mode", "task", "changed", before, after))
+        if present.is_swarm_job and change.service.is_job:  # the rest follows from that mode
+            found = [each for each in found if each.part == "task"]
         return replace(change, action="replace", differences=found, restarted=tasks)
     spec = _keep_unchanged_parts(change.spec, present, tasks, seen)
     change = replace(
         change, action="update" if found else "unchanged", spec=spec, differences=found
     )
-    if present.is_job:
-        return _plan_job(change, tasks)
+    if present.is_job or jobs.has_done_its_work(seen.swarm, present):
+        return _plan_run(change, present, tasks)
     if is_stopped:
         return replace(change, action="update", restarted=tasks)
     if not found and (present.is_paused or present.is_rolled_back):
@@ -226,13 +241,24 @@ def _keep_unchanged_parts(
     return {**spec, "TaskTemplate": template, "EndpointSpec": endpoint}
 
 
-def _plan_job(change: ServiceChange, active: Sequence[SwarmTask]) -> ServiceChange:
-    """A job runs in every deployment, but a run that is in progress is not begun again."""
-    if change.differences:
-        return change
-    if any(task.has_container for task in active):
+def _plan_run(
+    change: ServiceChange, present: SwarmService, active: Sequence[SwarmTask]
+) -> ServiceChange:
+    """What runs once does so in every deployment, but a run in progress is not begun again."""
+    running = [task for task in active if task.has_container]
+    if not (change.service.replicas or change.service.is_global or present.replicas):
+        found = [each for each in change.differences if each.name != "replicas"]
+        return replace(change, action="update" if found else "unchanged", differences=found)
+    if running and not change.differences:
         return replace(change, reason="its job is still running")
-    return replace(change, action="run")
+    return replace(
+        change,
+        action="update" if change.differences else "run",
+        spec=with_force_update(change.spec, present.template.force_update + 1),
+        restarted=running,
+        reason="the run that is in progress is stopped" if running else "",
+        runs_again=True,
+    )
 
 
 def _is_stuck(present: SwarmService, wanted: SwarmService, seen: Observation) -> bool:

@@ -42,6 +42,7 @@ class ServiceSpec:
     #: By full name. They are services of this stack, and form no cycle.
     depends_on: Mapping[str, Condition] = field(default_factory=dict)
     is_implied_job: bool = False  # it is a job only because another service awaits its completion
+    has_restart: bool = True  # the file says what to do when it exits
     keeps_digest: bool = False  # while its tag is the same, as with `pull_policy: missing`
     #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
     required_paths: Collection[str] = ()

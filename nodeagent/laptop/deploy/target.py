@@ -12,7 +12,6 @@ from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import redact
 from nodeagent.laptop import backup, volumes
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
@@ -27,6 +26,7 @@ from nodeagent.machine.model import Entry, JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.shared.jobs import LOG_LINES
 from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import node_report
@@ -34,9 +34,11 @@ from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import LockStore
 from nodeagent.shared.volumes.mounts import SharedStorage
 
-# `docker service logs` can hang if a node is down.
-LOG_SCRIPT = 'timeout 10 docker service logs --raw --tail 10 -- "$1" 2>&1'
-MAX_LOG_LINE = 1000  # more than is printed; searching a long line for secrets can take minutes
+# `docker service logs` can hang if a node is down. Its own messages have no timestamp.
+LOG_SCRIPT = (
+    'timeout 10 docker service logs --raw --timestamps --tail "$2" -- "$1" 2>&1'
+    " | cut -b -1000 | grep -a '^[0-9]' | sort -s -k 1,1"
+)
 SEND_TIMEOUT_S = 900.0
 
 #: What a node has at a path, or in a volume. A tree of directories without a file is empty.
@@ -215,14 +217,12 @@ class DeployTarget:
         script = script_for(on_node.stored_releases, stack)
         return node_state.read_record(self.cluster, self.server, script, _Releases).configs
 
-    def read_log(self, task_id: str) -> list[str]:
-        """Return the last lines of a task's log; none if it cannot be read."""
+    def read_log(self, task_id: str) -> str:
+        """Return the last lines of a task's log with their times; "" if it cannot be read."""
         with contextlib.suppress(HostError):
-            shell = self.cluster.shell
-            log = shell.call(self.server.ssh, LOG_SCRIPT, task_id, timeout_s=COMMAND_TIMEOUT_S)
-            lines = [line[:MAX_LOG_LINE] for line in log.output.splitlines()]
-            return redact("\n".join(lines)).splitlines()
-        return []
+            arguments = (self.server.ssh, LOG_SCRIPT, task_id, str(LOG_LINES))
+            return self.cluster.shell.call(*arguments, timeout_s=COMMAND_TIMEOUT_S).output
+        return ""
 
     def run(self, script: str) -> None:
         self.cluster.shell.run(self.server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)

@@ -7,6 +7,7 @@ interrupted finds the same volumes when it is run again.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
@@ -16,7 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy import releases
 from nodeagent.laptop.deploy.handover import live_tasks, wait_until_stopped
-from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.observe import Observation, observe_services
 from nodeagent.laptop.deploy.refusal import unknown_stack_error
 from nodeagent.laptop.deploy.releases import History
 from nodeagent.laptop.deploy.removal_plan import Removal, StackObject, plan_removal
@@ -90,10 +91,8 @@ class Undeployment:
 
     def _survey(self) -> _Survey:
         target, swarm = self.target, self.target.read_swarm()[0]
-        own = [service for service in swarm.services if service.stack == self.stack]
-        engine = target.read_engine([n.network_id for each in own for n in each.networks])
         locations = target.read_records(Locations(swarm, self._keys, {}))
-        seen = Observation(locations, target.server.name, engine)
+        seen = replace(observe_services(self.stack, swarm, target), locations=locations)
         history = History.parse(self.stack, target.read_releases(self.stack))
         nodes = target.list_nodes(swarm.nodes)
         removal = plan_removal(seen, nodes, history, with_volumes=self.with_volumes)

@@ -124,7 +124,7 @@ class VolumePlanner:
     def left_over(self) -> list[SwarmService]:
         """The stack's services that are no longer in the file."""
         names = {*self.inactive, *(service.name for service in self.services)}
-        return [service for service in self._present if service.name not in names]
+        return [each for each in self._present if each.name not in names and not each.is_one_off]
 
     @cached_property
     def restores(self) -> list[VolumeRestore]:

@@ -82,6 +82,11 @@ class SwarmNode:
         """Its full host name, as constraints and `docker node` expect it."""
         return self.description.hostname or self.name
 
+    @property
+    def is_available(self) -> bool:
+        """Whether it can get new tasks."""
+        return self.state == "ready" and self.availability == "active"
+
 
 # -- Placement constraints
 #

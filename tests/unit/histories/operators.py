@@ -316,7 +316,7 @@ class _Target:
         return before, listing(), True
 
     def read_log(self, _task_id):
-        return []
+        return ""
 
     def run(self, script):
         for command in script.split(" && "):

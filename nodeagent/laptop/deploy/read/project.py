@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.core.errors import Problem
+from nodeagent.core.errors import Problem, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 KeyPath = tuple[str | int, ...]  # such as ("services", "web", "ports", 0)
@@ -54,3 +54,22 @@ class Project:
             if keys[:length] in self.places:
                 return self.places[keys[:length]]
         return Place(str(self.paths[0]))
+
+    def scaled(self, replicas: Mapping[str, int]) -> Project:
+        """Return the project with the numbers of `--scale`; raises UsageError."""
+        if self.problems or not replicas:
+            return self
+        services = dict(self.model.get("services") or {})
+        for name, count in replicas.items():
+            key = name if name in services else name.removeprefix(f"{self.name}_")
+            if key in self.inactive_services:
+                raise UsageError(f"--scale: the profile of {key} is not selected: add --profile")
+            if key not in services:
+                known = ", ".join(sorted(services))
+                raise UsageError(f"--scale: there is no service {name}; the file has {known}")
+            deploy = services[key].get("deploy") or {}
+            if str(deploy.get("mode")).lower().startswith("global"):
+                raise UsageError(f"--scale: {key} is global, so it has no number of replicas")
+            own = {word: value for word, value in services[key].items() if word != "scale"}
+            services[key] = {**own, "deploy": {**deploy, "replicas": count}}
+        return replace(self, model={**self.model, "services": services})

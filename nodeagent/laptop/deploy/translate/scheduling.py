@@ -8,7 +8,6 @@ from decimal import Decimal
 from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
 from nodeagent.machine.model import JsonObject
 
-JOB_ATTEMPTS = 3  # restarts of an awaited service with `on-failure`, so that the wait ends
 MAX_REPLICAS = 10_000  # the managers keep every task in memory, even if no node can run it
 MODES = ("replicated", "global", "replicated-job", "global-job")
 #: Compose also accepts the values of `restart` as a condition.
@@ -78,12 +77,9 @@ def restart_policy(service: Entry, *, is_implied_job: bool) -> JsonObject | None
         )
     else:
         spec = _restart(service["restart"])
-    if not is_implied_job:
-        return spec
-    if not spec or spec.get("Condition") != "on-failure":
+    if is_implied_job and (spec or {}).get("Condition") != "on-failure":
         return {"Condition": "none"}
-    spec.pop("Window", None)  # attempts before the window are not counted, so they might not end
-    return spec | {"MaxAttempts": spec.get("MaxAttempts") or JOB_ATTEMPTS}
+    return spec
 
 
 def resources(service: Entry) -> JsonObject:

@@ -106,6 +106,7 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
             spec=spec,
             depends_on={f"{stack}_{key}": how for key, how in edges[entry.key].items()},
             is_implied_job=is_implied_job,
+            has_restart=entry["restart"].is_set or entry["deploy"]["restart_policy"].is_set,
             keeps_digest=_keeps_digest(entry["pull_policy"]),
             required_paths=required_paths(entry),
         )

@@ -65,6 +65,9 @@ class SimulatedSwarm:
         self.unloaded: dict[str, Collection[str]] = {}  # the nodes that lack an image
         self.examined: list[str] = []  # the nodes that the last deployment has asked about images
         self.changes: list[list[str]] = []  # of the last deployment, by the request
+        self.runs: list[str] = []  # the service of each task that has started
+        self.retired: list[str] = []  # by the last deployment; not among its `changes`
+        self.has_lock = True
         self.logins: dict[str, str] = {}  # by the service
         self.said: list[str] = []
         self.releases = StoredReleases()
@@ -76,7 +79,7 @@ class SimulatedSwarm:
         )
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
         this: Any = self
-        self.changes, self.said, self.examined = [], [], []
+        self.changes, self.said, self.examined, self.retired = [], [], [], []
         return Deployment(
             request, this, Directory(Path("demo"), Mock()), self.clock, self.said.append
         )
@@ -110,15 +113,15 @@ class SimulatedSwarm:
 
     def consul(self, **_options):
         store = ConsulStore()
-        return Mock(transact=store.transact, get=lambda _: store.kv, create_session=lambda *_: "s")
+        consul = Mock(transact=store.transact, get=lambda _: store.kv)
+        consul.create_session, consul.renew_session = lambda *_: "s", lambda _: self.has_lock
+        return consul
 
     def read_swarm(self):
         listing = self.listing
         for task in self.tasks:
             if task["Status"]["State"] == "starting":
-                is_broken = "broken" in task["Spec"]["ContainerSpec"]["Image"]
-                state = "failed" if is_broken else task["DesiredState"]
-                task["Status"] = {"State": state, "Err": "exit (1)" * is_broken}
+                self._advance(task)
         return listing, self.clock.now()
 
     def read_records(self, locations):
@@ -209,8 +212,8 @@ class SimulatedSwarm:
     def read_releases(self, stack):
         return self.releases.of(stack)
 
-    def read_log(self, _task_id):
-        return []
+    def read_log(self, task_id):
+        return f"2030-01-01T00:00:00.5Z the log of {task_id}\n"
 
     def run_docker(self, *words):
         if self.releases.remove(words):
@@ -228,7 +231,10 @@ class SimulatedSwarm:
         if self.releases.store(objects):
             return SendResult(len(objects), "")
         names = [each.name for each in (*objects, *services)]
-        self.changes.append(sorted(names))
+        if any(SwarmService.with_spec(each.spec).is_retired for each in services):
+            self.retired += names
+        else:
+            self.changes.append(sorted(names))
         for request in objects:
             kind = request.path.split("/")[1].removesuffix("s")
             if kind == "network":
@@ -244,12 +250,13 @@ class SimulatedSwarm:
         name, service = request.name, SwarmService.with_spec(request.spec)
         assert (name in self.services) == bool(request.id)
         self.logins[name] = request.login or self.logins.get(name, "")
-        iteration = {"JobIteration": {"Index": next(self.numbers) * service.is_job}}
+        iteration = {"JobIteration": {"Index": next(self.numbers) * service.is_swarm_job}}
         self.services[name] = {"ID": name, "Spec": request.spec, "JobStatus": iteration}
         own = [task for task in self.tasks if task["ServiceID"] == name]
-        templates = [SwarmTask(task).template for task in own if not service.is_job]
+        templates = [SwarmTask(task).template for task in own if not service.is_swarm_job]
         allowed = [n.id for n in self.nodes.values() if meets_constraints(service.template, n)]
         is_placed = all(task["NodeID"] in allowed for task in own)
+        is_placed &= service.is_global or len(own) == service.replicas
         if is_placed and any(
             it.is_same_as(service.template, but_for="Placement") for it in templates
         ):
@@ -261,9 +268,23 @@ class SimulatedSwarm:
             node = allowed[slot % len(allowed)] if allowed else NODE.id
             task = {"ID": f"task{next(self.numbers)}", "ServiceID": name, "NodeID": node}
             task |= {"Slot": slot + 1, "Spec": service.template.data, **iteration}
-            task |= {"DesiredState": "complete" if service.is_job else "running"}
+            task |= {"DesiredState": "complete" if service.is_swarm_job else "running"}
             task |= {"Sources": self._mount(service, node), "Status": {"State": "starting"}}
             self.tasks.append(task)
+
+    def _advance(self, task) -> None:
+        """An image's name says what its program does. A job succeeds unless it says otherwise."""
+        service = SwarmService(self.services[task["ServiceID"]])
+        image, state = service.template.image, "running"
+        if "broken" in image:
+            state = "failed"
+        elif "once" in image or (service.is_job and "slow" not in image):
+            state = "complete"
+        task["Status"] = {"State": state, "Err": "exit (1)" * (state == "failed")}
+        task["Status"]["ContainerStatus"] = {"ContainerID": task["ID"]}
+        if state != "running" and service.template.restart_condition != "any":
+            task["DesiredState"] = "complete" if service.is_swarm_job else "shutdown"
+        self.runs.append(service.name)
 
     def put_with_dockers_client(self, text: str) -> None:
         """Start the services as they are in the file."""

@@ -40,7 +40,7 @@ def test_a_failed_migration_leaves_the_old_release_even_if_it_was_renamed(swarm)
         "  shop_migrate: the job has failed: exit (1)",
         "Not updated: shop_web.",
         "To return to release 1:",
-        "  nodeagent rollback demo shop",
+        "  nodeagent rollback demo shop --to 1",
     ]
     lines = failure(swarm, text.replace("web:", "app:"), prune=True)
     assert lines[2:4] == ["Not created: shop_app.", "Not removed: shop_web."]
@@ -53,14 +53,6 @@ def test_a_failure_does_not_hold_up_the_services_that_do_not_depend_on_it(swarm)
     text = SHOP.replace(":1", ":2") + "  other: {image: 'a:broken', restart: 'no'}\n"
     assert "shop_other" in failure(swarm, text)[1]
     assert swarm.changes[-1] == ["shop_web"]
-
-
-def test_a_job_runs_in_each_deployment_but_not_twice_at_once(swarm):
-    assert swarm.deploy(SHOP) == [["shop_migrate"]]
-    [task] = [each for each in swarm.tasks if each["ServiceID"] == "shop_migrate"]
-    task["Status"] = {"State": "running"}
-    assert "the job is running" in failure(swarm, SHOP.replace("web: {", "web: {user: a, "))[1]
-    assert swarm.changes == []
 
 
 def test_a_migration_that_ran_in_a_loop_becomes_a_job():
@@ -94,3 +86,35 @@ def test_only_a_refused_request_is_sent_again(monkeypatch):
     lines = failure(swarm, text.replace("a:1", "a:2"))
     assert lines[:2] == ["shop_web was not deployed: no such thing.", "Not updated: shop_web."]
     assert swarm.changes == [["shop_job"], []]
+
+
+def test_a_command_that_has_lost_its_lock_changes_nothing_more(monkeypatch):
+    swarm, text = SimulatedSwarm(), "services: {a: {image: 'a:1'}, b: {image: b}}"
+    swarm.deploy(text)
+    releases, read_engine = len(swarm.releases.entries), swarm.read_engine
+
+    def suspend(network_ids):
+        swarm.has_lock = False
+        return read_engine(network_ids)
+
+    monkeypatch.setattr(swarm, "read_engine", suspend)
+    for edited in ("services: {a: {image: 'a:2'}}", text):
+        swarm.has_lock = True
+        assert "has lost its lock" in failure(swarm, edited, prune=True)[0]
+        assert (swarm.changes, len(swarm.releases.entries)) == ([], releases)
+
+
+def test_a_stack_is_not_up_while_another_definition_runs(monkeypatch):
+    swarm = SimulatedSwarm()
+    send = swarm.send
+
+    def send_and_replace(objects, services):
+        result = send(objects, services)
+        if services:
+            swarm.services["shop_a"]["Spec"] = other
+        return result
+
+    other = swarm.plan("services: {a: {image: 'a:2'}}").services[0].spec
+    monkeypatch.setattr(swarm, "send", send_and_replace)
+    lines = failure(swarm, "services: {a: {image: 'a:1'}}")
+    assert lines[1].endswith("is not the one that was sent: it differs in image")

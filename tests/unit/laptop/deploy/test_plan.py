@@ -268,7 +268,6 @@ def test_going_back_from_a_paused_update_sends_what_the_old_tasks_have(swarm):
     [
         ("", "running", "pending", True),
         ("restart: 'no'", "shutdown", "failed", True),
-        ("restart: 'no'", "shutdown", "complete", False),
         ("", "running", "preparing", False),
     ],
 )

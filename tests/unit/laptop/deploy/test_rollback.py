@@ -9,6 +9,8 @@ import pytest
 
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.laptop.deploy import rollback
+from nodeagent.laptop.deploy.handover import TimedOut
+from tests.unit.branches import Killed
 from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
 
 SHOP = """
@@ -68,9 +70,92 @@ def test_previous_is_the_last_other_release_that_was_up(shop):
     shop.roll_back()
     assert shop.image == "shop:2"
     shop.roll_back()
+    assert (shop.image, shop.changes) == ("shop:2", [])
+    assert "Any other release needs --to." in str(shop.said)
+    shop.roll_back(1)
     assert shop.image == "shop:1"
-    shop.roll_back(2)
+
+
+def interrupt(shop, monkeypatch, command, error=Killed):
+    """End a command when it has sent its service `web`."""
+    send = shop.send
+
+    def send_and_end(objects, services):
+        result = send(objects, services)
+        if any(each.name == "shop_web" for each in services):
+            raise error("here")
+        return result
+
+    monkeypatch.setattr(shop, "send", send_and_end)
+    with pytest.raises(error):
+        command()
+    monkeypatch.undo()
+    shop.read_swarm()
+
+
+@pytest.mark.parametrize("error", [Killed, TimedOut])
+def test_a_rollback_that_is_repeated_only_finishes(shop, monkeypatch, error):
+    shop.release(1, 2)
+    interrupt(shop, monkeypatch, shop.roll_back, error)
+    for _ in range(2):
+        shop.roll_back()
+        assert shop.image == "shop:1"
+    assert [each.result for each in shop.history.releases] == ["up"] * 3
+
+
+def test_no_rollback_returns_to_a_release_that_a_rollback_has_left(shop, monkeypatch):
+    shop.release(1, 2)
+    interrupt(shop, monkeypatch, shop.roll_back, TimedOut)
+    shop.tasks.clear()  # so no command sees that rollback up
+    shop.release(3)
+    shop.roll_back()
+    assert shop.image == "shop:1"
+
+
+def test_a_release_that_has_come_up_without_its_command_counts(shop, monkeypatch):
+    shop.release(1)
+    interrupt(shop, monkeypatch, lambda: shop.release(2))
+    shop.release("broken")
+    shop.roll_back()
     assert shop.image == "shop:2"
+
+
+def scaled(tag, replicas):
+    return SHOP.replace("TAG", str(tag)).replace("  web:", f"  web:\n    scale: {replicas}")
+
+
+def test_a_change_of_replicas_is_not_a_release_and_a_stop_is_not_returned_to(shop):
+    for replicas in (1, 3, 0):
+        shop.deploy(scaled(1, replicas))
+    assert len(shop.history.releases) == 1
+    shop.deploy(scaled(2, 0))
+    shop.deploy(scaled(3, 1))
+    shop.roll_back()
+    assert (shop.image, shop.listing.by_name["shop_web"].replicas) == ("shop:1", 3)
+
+
+def test_a_stop_that_0_6_0_has_stored_as_a_release_is_not_returned_to(shop):
+    shop.deploy(scaled(1, 2).replace("  migrate:", "  db: {image: db}\n  migrate:"))
+    stop = shop.history.current.content.scaled({"shop_web": 0})
+    shop.releases.store(shop.history.additions([(stop, "up")]))
+    shop.release(2)
+    assert shop.history.previous.number == 1
+
+
+def test_a_rollback_keeps_the_order_through_a_job(shop):
+    text = SHOP.replace("TAG'}", "TAG', depends_on: {db: {condition: service_healthy}}}")
+    text = text.replace("  migrate: {image", "  db: {image: 'db:TAG'}\n  migrate: {image")
+    for tag in "12":
+        shop.deploy(text.replace("TAG", tag))
+    shop.roll_back()
+    assert shop.changes == [["shop_db"], ["shop_web"]]
+
+
+def test_a_rollback_does_not_run_a_finished_service_even_if_it_was_removed(shop):
+    shop.deploy("services: {web: {image: 'shop:1'}, seed: {image: once, restart: 'no'}}")
+    shop.deploy("services: {web: {image: 'shop:2'}}", prune=True)
+    shop.roll_back()
+    assert (shop.image, shop.runs.count("shop_seed")) == ("shop:1", 1)
 
 
 def test_five_releases_are_kept_with_their_secrets_and_always_the_last_good_one(shop):

@@ -170,7 +170,7 @@ def test_a_small_read_only_file_is_deployed(content, mode, kind, mode_in_contain
     [
         ("restart: always, deploy: {update_config: {}}", JOB, {"Condition": "none"}),
         ("deploy: {mode: global, rollback_config: {}}", {"GlobalJob": {}}, {"Condition": "none"}),
-        ("restart: on-failure", JOB, {"Condition": "on-failure", "MaxAttempts": 3}),
+        ("restart: on-failure", JOB, {"Condition": "on-failure"}),
         ("restart: 'on-failure:7'", JOB, {"Condition": "on-failure", "MaxAttempts": 7}),
     ],
 )
