@@ -124,7 +124,7 @@ def test_every_command_is_one(
 
 #: The first lines of examples in YAML that are not specs.
 OTHER_YAML = (
-    *("# hello.yaml\n", "# stack.yaml\n", "# migrate.yaml\n", "# stopped.yaml\n", "# blog.yaml\n"),
+    *("# hello.yaml\n", "# stack.yaml\n", "# migrate.yaml\n", "# blog.yaml\n"),
     *("# inventory.yaml\n", "#cloud-config\n", "# .github/workflows/", "# more.yaml\n"),
     *("# compose.yaml\n", "# staging.yaml\n", "# https.yaml\n"),
 )
