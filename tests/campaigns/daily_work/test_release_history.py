@@ -76,7 +76,7 @@ def test_the_logs_follow_a_second_release(owner):
 
 def test_a_bad_release_is_rolled_back_after_a_move(owner):
     [rollback] = [each for each in owner.refused(f"RELEASE=bad {DEPLOY}") if "rollback" in each]
-    assert rollback == on_page("rollback demo shop\n")
+    assert rollback.startswith(on_page("rollback demo shop\n") + " --to ")
     source = database_node(owner)
     target = next(each for each in owner.machines.values() if each is not source)
     with volumes.writing([source, target], "shop_db") as writes:

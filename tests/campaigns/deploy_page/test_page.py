@@ -97,7 +97,7 @@ def test_the_cron_job_writes_to_the_services_log(
     reader: Developer, machines: dict[str, Machine]
 ) -> None:
     """The schedule is changed to every minute, which also replaces the config."""
-    reader.follow_until("# stopped.yaml")
+    reader.follow_until("--scale web=0")
     edit(reader.laptop.home / "stack.yaml", "0 3 * * *", "* * * * *")
     reader.laptop.must(DEPLOY)
 
@@ -123,7 +123,7 @@ def test_postgresql_is_upgraded_and_the_upgrade_can_be_undone(
     reader.in_container("shop_db", "test -s /var/lib/postgresql/18/docker/PG_VERSION")
 
     stack.write_text(before)
-    reader.laptop.must(DEPLOY)
+    reader.laptop.must(f"{DEPLOY} --switch-data db")
     assert reader.query("SHOW server_version").startswith("17.")
     assert reader.query("SELECT item FROM orders") == "teapot"
 

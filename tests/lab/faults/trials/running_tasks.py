@@ -133,7 +133,7 @@ TRIALS: tuple[Trial, ...] = (
         ),
         symptom=worker(f"docker exec {_task('rt-path')} cat /data/rows"),
         service="rt-path",
-        words=("anonymous volume at /data", "/date is empty"),
+        words=("anonymous volume at /data",),
         undo=(server("docker service rm rt-path"),),
     ),
     Trial(

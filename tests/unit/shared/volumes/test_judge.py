@@ -108,9 +108,9 @@ def test_replicas_that_share_a_volume_are_pinned_without_a_limit(options):
     assert (added.pins, added.has_limit) == ([PIN], False)
 
 
-def test_a_volume_that_is_renamed_in_the_file_gets_a_warning():
-    [warning] = plan(cluster(DB), service("shop_db", Source="tables")).warnings
-    assert "`name: data`" in warning
+def test_a_volume_that_is_renamed_in_the_file_is_refused():
+    [refusal] = plan(cluster(DB), service("shop_db", Source="tables")).refusals
+    assert "`name: data`" in refusal.advice[0]
 
 
 @pytest.mark.parametrize(("services", "subject"), [([STOPPED], "shop_db"), ([], "volume/data")])
