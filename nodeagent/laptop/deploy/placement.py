@@ -91,9 +91,47 @@ class Placement:
         if service.is_global:
             return []
         volumes = named_volumes(service, self.locations.shared)
+        volumes = [name for name in volumes if name not in self.own_copies[service.name]]
         if service.replicas == 1 or is_pinned(service):
             return volumes
         return [each for each in volumes if self._has_one_copy(self.facts[each], service)]
+
+    @cached_property
+    def own_copies(self) -> dict[str, list[str]]:
+        """The paths that each service has on its own node, while others have them elsewhere.
+
+        A label cannot pin it, because the nodes of all those services would have the same label.
+        """
+        found = {}
+        for service in self.services:
+            names = named_volumes(service, self.locations.shared) if service.replicas <= 1 else []
+            paths = [name for name in names if name.startswith("/") and not service.is_global]
+            found[service.name] = [path for path in paths if self._has_own_copy(service, path)]
+        return found
+
+    def _has_own_copy(self, service: SwarmService, path: str) -> bool:
+        locations, volume = self.locations, self.facts[path]
+        present = locations.swarm.by_name.get(service.name)
+        if present and present in locations.mounted_by.get(path, ()):
+            return locations.has_own_copy(present, path)
+        allowed = _allowed([service], locations.swarm.nodes)
+        is_of_others = bool(volume.users) and all(e.stack != service.stack for e in volume.users)
+        return is_of_others and len(allowed) == 1 and allowed[0] not in volume.homes
+
+    def _node_of_own_copy(self, service: SwarmService) -> SwarmNode | None:
+        """Return where a running service has such a path."""
+        swarm = self.locations.swarm
+        present = swarm.by_name.get(service.name)
+        if present is None or not self.own_copies[service.name]:
+            return None
+        nodes = [swarm.node_of(task) for task in swarm.assigned_tasks(present)]
+        nodes = nodes or _allowed([present], swarm.nodes)
+        return nodes[0] if len(nodes) == 1 else None
+
+    def _allowed_nodes(self, members: Sequence[SwarmService]) -> list[SwarmNode]:
+        homes = [node for node in map(self._node_of_own_copy, members) if node]
+        nodes = _allowed(members, self.locations.swarm.nodes)
+        return [node for node in nodes if all(node == home for home in homes)]
 
     def _follows(self, service: SwarmService, volume: VolumeFacts, single: Collection[str]) -> bool:
         """Whether a global service runs only beside the others that use a volume."""
@@ -191,11 +229,22 @@ class Placement:
         names = dict.fromkeys(name for each in members for name in self.pinned[each.name])
         volumes = [self.facts[name] for name in names or self._read_from_others(members)]
         sources = group.sources or self._shared_by_replicas(members[0])
+        homes = {each.name: home for each in members if (home := self._node_of_own_copy(each))}
+        for service in (each for each in members if each.name in homes):
+            if pins.unmet_constraints(service, homes[service.name]):
+                volume = self.facts[self.own_copies[service.name][0]]
+                return self.advice.on_other_node(service, [], volume, [homes[service.name]], [])
         if volumes:
-            return self._place_with_data(group, volumes, decided)
-        if sources:
-            return self._place_together(members, sources, decided)
-        return self._place_anywhere(members[0], decided)
+            refusal = self._place_with_data(group, volumes, decided)
+        elif sources:
+            refusal = self._place_together(members, sources, decided)
+        else:
+            refusal = self._place_anywhere(members[0], decided)
+        for service in (each for each in members if each.name in homes and not refusal):
+            home, own = homes[service.name], decided.constraints[service.name]
+            if _allowed([service], self.locations.swarm.nodes) != [home] and _on(home) not in own:
+                own.append(_on(home))
+        return refusal
 
     def _read_from_others(self, members: Sequence[SwarmService]) -> list[str]:
         """Return a path that these services only read, and that another stack is pinned to."""
@@ -229,7 +278,7 @@ class Placement:
         self, members: Sequence[SwarmService], volumes: Sequence[VolumeFacts], records: Records
     ) -> list[SwarmNode] | VolumeRefusal:
         """Return the nodes that have a group's volumes, or on which they can be created."""
-        nodes, is_placed = _allowed(members, self.locations.swarm.nodes), False
+        nodes, is_placed = self._allowed_nodes(members), False
         for volume in volumes:
             homes = [records[volume.name]] if volume.name in records else volume.homes
             possible = [node for node in nodes if node in homes]
@@ -289,7 +338,7 @@ class Placement:
     ) -> VolumeRefusal | None:
         """Choose a node for services without data. If it fails, a deployment chooses another."""
         swarm = self.locations.swarm
-        allowed = [node for node in _allowed(members, swarm.nodes) if node.is_available]
+        allowed = [node for node in self._allowed_nodes(members) if node.is_available]
         if not allowed:
             return self.advice.no_node(members, sources[0], ())
         nodes = self._usable(members, allowed)
@@ -301,10 +350,9 @@ class Placement:
         for service in filter(_is_spread, members):
             if tasks_per_node(service) < service.replicas:
                 return self.advice.cannot_share(service, sources[0])
-        constraint = f"node.hostname=={node.hostname}"
         for service in members:
             is_needed = _allowed([service], swarm.nodes) != [node]
-            decided.constraints[service.name] = [constraint] * is_needed
+            decided.constraints[service.name] = [_on(node)] if is_needed else []
             decided.nodes[service.name] = [node]
         if any(self._adds(each, decided) for each in members):
             decided.notes.append(self.advice.together(members, sources[0], node))
@@ -312,7 +360,7 @@ class Placement:
 
     def _place_anywhere(self, service: SwarmService, decided: Decisions) -> VolumeRefusal | None:
         """Keep a service away from the nodes that lack a path which it reads."""
-        allowed = _allowed([service], self.locations.swarm.nodes)
+        allowed = self._allowed_nodes([service])
         nodes = self._usable([service], allowed) if allowed else []
         if isinstance(nodes, VolumeRefusal):
             return nodes
@@ -351,6 +399,10 @@ class Placement:
         count = sum(label.startswith(LOCATION_PREFIX) for label in node.labels)
         count += list(decided.values()).count(node)
         return node in self.unlisted, count, node.role != "worker", node.name
+
+
+def _on(node: SwarmNode) -> str:
+    return f"node.hostname=={node.hostname}"
 
 
 def _is_spread(service: SwarmService) -> bool:

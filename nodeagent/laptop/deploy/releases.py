@@ -317,7 +317,8 @@ def is_up(content: Content, seen: Observation) -> bool:
         if present is None or not _has_definition(present, stored, seen):
             return False
         if present.is_job:
-            is_done = has_succeeded(present, swarm.tasks_of(present))
+            is_skipped = not (stored.replicas or stored.is_global)
+            is_done = is_skipped or has_succeeded(present, swarm.tasks_of(present))
         else:
             is_stopped = stored.replicas and not present.replicas
             is_done = not (is_stopped or state_of(swarm, present, ages).is_awaited)

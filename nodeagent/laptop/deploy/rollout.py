@@ -140,6 +140,7 @@ class StackRollout:
         failure = self._last_failure(service, tasks)
         return (
             self._judge_trial(service, tasks)
+            or self._judge_skipped(service)
             or _judge_update(service, failure)
             or self._judge_definition(service)
             or _judge_success(service, tasks, state)
@@ -164,6 +165,12 @@ class StackRollout:
             return None
         self.exited.append(name)
         return ServiceOutcome(name, "failed", EXITED, completed[0])
+
+    def _judge_skipped(self, service: SwarmService) -> ServiceOutcome | None:
+        """A job without replicas keeps the result of its last run, which does not count."""
+        sent = SwarmService.with_spec(self.specs.get(service.name, service.spec))
+        is_skipped = service.is_job and not (sent.replicas or sent.is_global or service.replicas)
+        return ServiceOutcome(service.name, "done", "not run") if is_skipped else None
 
     def _judge_definition(self, service: SwarmService) -> ServiceOutcome | None:
         """Another command may have changed it, or an Engine dropped a field that it lacks."""

@@ -70,9 +70,6 @@ class VolumeAdvice:
             subject = volume.users[0].name if volume.users else f"volume/{volume.name}"
             advice.append(f"{'Or move' if advice else 'Move'} the data first:")
             advice.append(f"  {self.directory.command('move', subject, targets[0].name)}")
-        if len(targets) == 1 and unmet and any(e.stack != service.stack for e in volume.users):
-            advice.append(f"Or, if {targets[0].name} is meant to have its own copy:")
-            advice.append(self._label_command([volume.name], targets[0]))
         return VolumeRefusal(service, f"{_subject(volume)} is on {homes[0].name}, {reason}", advice)
 
     def ambiguous(self, service: SwarmService, volume: VolumeFacts) -> VolumeRefusal:

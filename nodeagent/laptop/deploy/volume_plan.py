@@ -223,7 +223,10 @@ class VolumePlanner:
         found = {}
         for service in self.services:
             nodes = self._decisions.nodes.get(service.name, ())
-            pinned = self._placement.pinned[service.name]
+            pinned = [
+                *self._placement.pinned[service.name],
+                *self._placement.own_copies[service.name],
+            ]
             for node, path in self._directories.to_create(service, nodes, pinned):
                 found[node.id, path] = (node, path)
         return list(found.values())
@@ -341,7 +344,8 @@ class VolumePlanner:
 
     def _other_copies(self, service: SwarmService, volume: VolumeFacts) -> Iterator[str]:
         if volume.name not in self._placement.pinned[service.name]:
-            wants_copies = service.is_global or tasks_per_node(service) > 0
+            has_own_copy = volume.name in self._placement.own_copies[service.name]
+            wants_copies = service.is_global or tasks_per_node(service) > 0 or has_own_copy
             if len(volume.homes) > 1 and not wants_copies:
                 yield self.advice.split_volume(service, volume.name, volume.homes)
             return

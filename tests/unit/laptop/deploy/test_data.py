@@ -302,6 +302,31 @@ def test_services_that_are_meant_to_have_a_copy_each_get_it_with_the_printed_com
     assert [swarm.nodes_of(f"shop_{key}") for key in ("db", "replica")] == [["birch"], ["cedar"]]
 
 
+def test_running_services_that_each_have_a_path_on_their_own_node_keep_it(swarm):
+    swarm.disks["birch"]["/srv/db"], swarm.disks["cedar"]["/srv/db"] = {"one"}, {"two"}
+    text = file(db(f"{BIND}, {on('birch')}"), db(f"{BIND}, {on('cedar')}", name="replica"))
+    swarm.put_with_dockers_client(text)
+    swarm.deploy(text.replace("image:", "user: other, image:"))
+    assert [swarm.files_of(f"shop_{key}", DATA) for key in ("db", "replica")] == [
+        [{"one"}],
+        [{"two"}],
+    ]
+    assert "is on cedar, which the constraint" in refusal(swarm, text.replace("cedar", "alder"))
+
+
+def test_stacks_that_have_the_same_path_on_two_nodes_each_stay_with_their_files(swarm):
+    swarm.deploy(file(db(BIND)))
+    write(swarm)
+    swarm.deploy(file(db(f"{BIND}, {on('cedar')}")), name="blog")
+    swarm.files_of("blog_db", DATA)[0].add("post")
+    for name in ("blog", "shop"):
+        swarm.deploy(file(db(f"user: other, {BIND}")), name=name)
+    assert [swarm.files_of(f"{name}_db", DATA) for name in ("shop", "blog")] == [
+        [{"row"}],
+        [{"post"}],
+    ]
+
+
 @pytest.mark.parametrize("path", ["/etc/localtime", "/var/log", "/var/lib/docker/containers", "/"])
 def test_the_machines_own_directories_pin_nothing(swarm, path):
     mounts = f"volumes: ['{path}:/mounted']"

@@ -138,6 +138,12 @@ def test_a_job_without_replicas_is_not_run_and_holds_up_nothing(swarm):
     assert swarm.runs.count("shop_job") == 1
 
 
+def test_a_job_that_has_failed_can_be_skipped(swarm):
+    failure(swarm, file("awaited", "broken"))
+    skipped = file("awaited", "broken").replace("job: {image", "job: {scale: 0, image")
+    assert swarm.deploy(skipped) == [["shop_web"]]
+
+
 # -- --scale
 
 SCALED = """
