@@ -24,13 +24,15 @@ def add_to(commands: Any) -> None:
 
     example = "nodeagent exec demo db -- pg_dump --username app > app.sql"
     exec_ = add_command(commands, "exec", run_exec, example=example)
-    exec_.usage = "%(prog)s [-h] [--node NAME] CLUSTER SERVICE [-- COMMAND ...]"
+    exec_.usage = "%(prog)s [--node NAME] [--new] CLUSTER SERVICE [-- COMMAND ...]"
     add_cluster_argument(exec_)
     about = (
         "a service name, with or without the stack prefix; a task name, such as web.2; or a task ID"
     )
     exec_.add_argument("service", metavar="SERVICE", help=about)
     exec_.add_argument("--node", metavar="NAME", help="use the service's task on this node")
+    about = "use a new, temporary container, even if the service is stopped"
+    exec_.add_argument("--new", action="store_true", help=about)
 
     for parser in (ssh, exec_):
         parser.takes_remote_command = True
@@ -50,6 +52,16 @@ def run_exec(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop import sessions
 
     cluster = open_cluster(arguments.directory)
+    if arguments.new:
+        from nodeagent.laptop.applications.one_off import run_in_new_container
+
+        return run_in_new_container(
+            cluster,
+            arguments.service,
+            arguments.node,
+            arguments.command,
+            has_terminal=_has_terminal(),
+        )
     task = sessions.choose_task(cluster, arguments.service, arguments.node)
     return sessions.run_in_task(cluster, task, arguments.command, has_terminal=_has_terminal())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
@@ -29,7 +30,7 @@ CONTAINER_SHELL = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh
 # $1 is the container, and $2 is "terminal" or "".
 DOCKER_EXEC = (
     "container=$1 terminal=$2; shift 2; exec docker exec --interactive "
-    '${terminal:+--tty --env=TERM} -- "$container" "$@"'
+    '${{terminal:+--tty --env=TERM}} {options} -- "$container" "$@"'
 )
 MAX_NAMES = 8  # in a message
 
@@ -66,17 +67,21 @@ def _log_in(cluster: RemoteCluster, machine: Target) -> None:
 
 
 def run_in_task(
-    cluster: RemoteCluster, task: ChosenTask, command: Sequence[str], *, has_terminal: bool
+    cluster: RemoteCluster,
+    task: ChosenTask,
+    command: Sequence[str],
+    *,
+    has_terminal: bool,
+    environment: Sequence[str] = (),
 ) -> int:
     """Return the exit code of `docker exec`, which is the command's; raises HostError."""
+    script = DOCKER_EXEC.format(options=shlex.join(f"--env={each}" for each in environment))
     arguments = (
         task.container_id,
         "terminal" if has_terminal else "",
         *(command or CONTAINER_SHELL),
     )
-    return cluster.shell.interact(
-        task.machine.ssh, DOCKER_EXEC, *arguments, has_terminal=has_terminal
-    )
+    return cluster.shell.interact(task.machine.ssh, script, *arguments, has_terminal=has_terminal)
 
 
 # -- Choosing a task
@@ -114,9 +119,10 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     place = f" on {node_name}" if node_name else ""
     reason = "; ".join(problems) or "none runs"
     diagnose = cluster.directory.command("diagnose", service.name)
-    raise RefusedError(
-        one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
-    )
+    message = one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
+    if not problems:
+        message += "\nTo run the command in a new container of the service, add --new."
+    raise RefusedError(message)
 
 
 def find_service(name: str, services: Sequence[SwarmService]) -> SwarmService | None:
