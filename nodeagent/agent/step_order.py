@@ -6,7 +6,7 @@ be listed above it. docs/how-it-works.md describes in one line what each step en
 
 from nodeagent.agent.classic import port, signing
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.features import encryption, ports, room, self_test
+from nodeagent.agent.features import encryption, jobs, ports, room, self_test
 from nodeagent.agent.features.drain import drain
 from nodeagent.agent.features.updates import updates
 from nodeagent.agent.features.volume_backups import awaited, locations, volumes
@@ -46,6 +46,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     awaited.STEP,
     swarm.STEP,
     services.STEP,
+    jobs.STEP,
     members.STEP,
     labels.STEP,
     volumes.STEP,

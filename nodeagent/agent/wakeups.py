@@ -36,8 +36,8 @@ STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
 # drain.
 STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
-# A command that releases its lock may have started or stopped services on volumes.
-STEPS_FOR_DATA_LOCK = frozenset({"locations", *STEPS_FOR_RESTART_LOCK})
+# A command that releases its lock may have started or stopped services on volumes, or left a job.
+STEPS_FOR_DATA_LOCK = frozenset({"jobs", "locations", *STEPS_FOR_RESTART_LOCK})
 
 # See `RateLimit`.
 BURST_S = 20.0

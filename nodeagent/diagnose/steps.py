@@ -49,6 +49,7 @@ STEP_LAYERS = {
     "awaited": "swarm",
     "swarm": "swarm",
     "services": "swarm",
+    "jobs": "swarm",
     "members": "swarm",
     "labels": "swarm",
     "volumes": "swarm",

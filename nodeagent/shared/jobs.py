@@ -69,10 +69,14 @@ def has_ended(swarm: SwarmListing, service: SwarmService) -> bool:
     return has_all_slots and not any(task.is_wanted for task in tasks)
 
 
+def runs_once(service: SwarmService) -> bool:
+    """Whether a service's tasks are meant to exit with 0, and are then not restarted."""
+    return service.template.restart_condition != "any" and may_complete(service)
+
+
 def has_done_its_work(swarm: SwarmListing, service: SwarmService) -> bool:
     """Whether a service that is not a job is meant to run once, and has succeeded."""
-    runs_once = service.template.restart_condition != "any" and may_complete(service)
-    if service.is_job or not runs_once or not _wants_tasks(service):
+    if service.is_job or not runs_once(service) or not _wants_tasks(service):
         return False
     last = [slot[-1] for slot in swarm.slots_of(service)]
     completed = [task for task in last if task.state == "complete" and _has_spec(task, service)]

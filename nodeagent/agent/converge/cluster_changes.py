@@ -19,6 +19,7 @@ from dataclasses import field
 from typing import ClassVar
 
 from nodeagent.agent.converge.changes import renew_lock_session, try_until_success
+from nodeagent.agent.converge.retirement import retire_jobs_on
 from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -27,6 +28,7 @@ from nodeagent.machine.model import ABSENT, MAX_OPS, JsonObject, Op, Policy, Ser
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import swarm_nodes
 
 log = logging.getLogger(__name__)
 
@@ -427,6 +429,10 @@ class ChangeSwarmNode:
         return self.reason
 
     def apply(self, host: Host) -> None:
+        if self.role == "worker":
+            node = swarm_nodes.by_id(host.engine.swarm_nodes(), self.node_id)
+            if node is not None and not node.is_raft_member:  # demoting it removes it
+                retire_jobs_on(host, self.node_id)
         host.engine.swarm_update_node(
             self.node_id,
             role=self.role,
@@ -455,11 +461,13 @@ class RemoveSwarmNode:
 
     node_id: str
     node: str  # its name, for the message
+    can_wait: bool = False  # for a job that has run there, and is still running on other nodes
 
     def __str__(self) -> str:
         return f"remove {self.node} from the Swarm's list (its entry {self.node_id})"
 
     def apply(self, host: Host) -> None:
+        retire_jobs_on(host, self.node_id, can_wait=self.can_wait)
         host.engine.swarm_remove_node(self.node_id)
 
 

@@ -491,7 +491,7 @@ def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]
     managers = swarm_nodes.managers(entries)
     if managers:
         return [_demote(manager) for manager in managers]
-    removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
+    removals = [RemoveSwarmNode(entry.id, node, can_wait=True) for entry in entries]
     changes: list[Change] = [*removals, RemoveFromConsul(node)]
     labels_key = saved_labels.labels_key(spec, node)
     if labels_key in state.entries:

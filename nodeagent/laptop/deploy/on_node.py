@@ -22,7 +22,7 @@ from nodeagent.machine.ssh.remote_programs import (
 )
 
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
-RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
+RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py
 _REGISTRY_TIMEOUT_S = 20
 _SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
 # The Engine has one status for most errors of a registry. These are Go's words for a failure of the

@@ -21,7 +21,6 @@ from nodeagent.laptop.deploy import fields
 from nodeagent.laptop.deploy.images import VOLUMES_LABEL
 from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.observe import Observation
-from nodeagent.laptop.deploy.on_node import RELEASE_LABEL
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.service_plan import LOGIN_LABEL, ServiceChange, with_network_names
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, Condition
@@ -36,6 +35,7 @@ from nodeagent.machine.swarm.services import (
 )
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds
+from nodeagent.shared.records.release_records import RELEASE_LABEL, release_text
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.service_state import Ages, has_succeeded, state_of
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
@@ -264,10 +264,7 @@ def _encode(content: Content) -> bytes:
 
 
 def _decode(data: str) -> Content | None:
-    try:
-        return json_records.parse(Content, zlib.decompress(base64.b64decode(data)).decode())
-    except (ValueError, zlib.error):
-        return None
+    return json_records.parse(Content, release_text(data))
 
 
 def planned_content(plan: Plan) -> Content:

@@ -23,6 +23,7 @@ from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.docker.containers import RunningContainer, ingress_service
 from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.docker.responses import (
+    parse_log_lines,
     parse_swarm_info,
     parse_swarm_node,
     parse_swarm_service,
@@ -65,6 +66,8 @@ DEMOTION_TIMEOUT_S = 20  # a leader first has to hand over to another manager
 DEMOTION_POLL_S = 0.05
 SAVE_CHUNK_BYTES = 1 << 20
 LOG_LINES = 1000  # of a container's log; a crash of Consul can take 500
+TASK_LOG_TIMEOUT_S = 5  # a manager waits for ever for a node that has just died
+MAX_TASK_LOG_BYTES = 1 << 21
 OVERLAY_PREFIX_LENGTH = 24  # of each overlay network that is allocated from the address pool
 
 # The label that shows whether a container matches the definition that this program would use.
@@ -293,10 +296,38 @@ class DockerDaemon:
                     path, spec or service.spec, version=service.version, rollback=rollback
                 )
             except ApiError as error:
-                if error.status not in (*range(400, 500), http.client.NOT_IMPLEMENTED):
-                    raise
-                return str(error).rpartition("desc = ")[2]  # without the gRPC status code
+                return _refusal(error)
         return ""
+
+    def swarm_create_service(self, spec: JsonObject) -> str:
+        with self._call(f"create the service {spec['Name']} on", newest_api=True) as client:
+            try:
+                client.post_json("services/create", spec)
+            except ApiError as error:
+                return _refusal(error)
+        return ""
+
+    def swarm_remove_service(self, service: SwarmService) -> bool:
+        operation = f"remove the service {service.name} from"
+        with self._call(operation, newest_api=True) as client, _ignore_not_found():
+            if parse_swarm_service(client.inspect_service(service.id)).spec == service.spec:
+                client.remove_service(service.id)
+                return True
+        return False
+
+    def swarm_task_log(self, task: SwarmTask, lines: int) -> str:
+        parameters = {"stdout": 1, "stderr": 1, "timestamps": 1, "tail": lines}
+        with self._call("read the log of a task from", TASK_LOG_TIMEOUT_S) as client:
+            url = f"{client.base_url}/v{client.api_version}/tasks/{task.id}/logs"
+            response = client.get(url, params=parameters, stream=True)
+            stream = b""
+            chunks = response.iter_content(None)
+            for _ in attempts(SystemClock(), interval_s=0, timeout_s=TASK_LOG_TIMEOUT_S):
+                chunk = next(chunks, b"")
+                stream += chunk
+                if not chunk or len(stream) > MAX_TASK_LOG_BYTES:
+                    break
+        return parse_log_lines(stream)
 
     def swarm_set_node(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
         operation = "change a node of the Swarm of"
@@ -585,6 +616,13 @@ def _ignore_version_conflict() -> Iterator[None]:
     except ApiError as error:
         if "update out of sequence" not in str(error):
             raise
+
+
+def _refusal(error: ApiError) -> str:
+    """Return why the Swarm has rejected a request; raises the error if it is of another kind."""
+    if error.status not in (*range(400, 500), http.client.NOT_IMPLEMENTED):
+        raise error
+    return str(error).rpartition("desc = ")[2]  # without the gRPC status code
 
 
 def _missing_tasks(client: EngineClient) -> dict[str, int]:

@@ -153,6 +153,18 @@ class SwarmEngine(Protocol):
         rejects the update, else "".
         """
 
+    def swarm_create_service(self, spec: JsonObject) -> str:
+        """Create a service; return the error if the Swarm rejects it, else "". Managers only."""
+
+    def swarm_remove_service(self, service: SwarmService) -> bool:
+        """Remove a service; return False if it is gone or has a different spec. Managers only."""
+
+    def swarm_task_log(self, task: SwarmTask, lines: int) -> str:
+        """Return the last lines of a task's log, each with its time; managers only.
+
+        Raises HostError after a few seconds if the task's node does not answer.
+        """
+
     def swarm_set_node(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
         """Set a node's availability and replace all its labels; managers only.
 

@@ -124,3 +124,18 @@ def stream_error(message: JsonObject) -> str:
     if text.startswith("Error unpacking image"):
         return text.strip()
     return ""
+
+
+def parse_log_lines(stream: bytes) -> str:
+    """Return the lines of a log with timestamps, in the order of their times.
+
+    Without a terminal, each message has a header of 8 bytes that ends with the message's length.
+    """
+    messages, start = [], 0
+    while stream[start : start + 4] in (b"\1\0\0\0", b"\2\0\0\0"):
+        end = start + 8 + int.from_bytes(stream[start + 4 : start + 8], "big")
+        messages.append(stream[start + 8 : end])
+        start = end
+    text = b"\n".join(messages or [stream]).decode("utf-8", "replace")
+    lines = [line.rstrip("\r") for line in text.split("\n") if line[:1].isdecimal()]
+    return "\n".join(sorted(lines, key=lambda line: line.partition(" ")[0]))

@@ -28,7 +28,7 @@ from nodeagent.agent.steps import swarm
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Container
 from nodeagent.machine.swarm.nodes import NodeDescription
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -372,6 +372,7 @@ SAMPLES: dict[object, object] = {
     NodeTokens: NodeTokens(Secret(CANARY), {"generation": Secret(CANARY)}),
     ServerSecrets: ServerSecrets(Secret(CANARY), ("PEM",), {"ca": (Secret(CANARY),)}),
     NodeDescription: NodeDescription(),
+    SwarmTask: SwarmTask({}),
     SwarmService: SwarmService.with_spec({"Name": "web", "Labels": {"password": CANARY}}),
     Spec: make_spec(),
     NodeSpec: make_spec(),

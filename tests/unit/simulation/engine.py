@@ -28,6 +28,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.machine.volumes.listings import ListedContainer
 from nodeagent.spec import daemon_json
 from tests.unit.simulation.certificates import trust_each_other
+from tests.unit.simulation.orchestrator import listed_service
 from tests.unit.simulation.swarm import Swarm
 
 if TYPE_CHECKING:
@@ -472,6 +473,24 @@ class FakeEngine:
 
     def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         return self._require_manager().orchestrator.update(service, spec, self.swarm_nodes())
+
+    def swarm_create_service(self, spec: JsonObject) -> str:
+        services = self._require_manager().orchestrator.services
+        if spec["Name"] in services:
+            return "name conflicts with an existing object"
+        services[spec["Name"]] = listed_service(spec)
+        return ""
+
+    def swarm_remove_service(self, service: SwarmService) -> bool:
+        services = self._require_manager().orchestrator.services
+        if service.name not in services or services[service.name].spec != service.spec:
+            return False
+        del services[service.name]
+        return True
+
+    def swarm_task_log(self, task: SwarmTask, lines: int) -> str:
+        self._require_manager()
+        return ""
 
     def volumes(self) -> tuple[JsonObject, ...]:
         self._require_running()

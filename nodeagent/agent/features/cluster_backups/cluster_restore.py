@@ -40,6 +40,7 @@ from nodeagent.agent.converge.cluster_changes import (
 )
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.retirement import RetireAllJobs
 from nodeagent.agent.features import ports
 from nodeagent.agent.features.cluster_backups import backup_job
 from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
@@ -545,12 +546,12 @@ def _swarm_obstacle(state: ClusterRestoreState, swarm: SwarmInfo, swarm_id: str)
 
 
 def _activate_own_node(state: ClusterRestoreState, swarm: SwarmInfo) -> list[Change]:
-    """Return the change that activates this node, which `BackupTools.restore_swarm` paused."""
-    return [
-        SetSwarmNode(node, "active", node.labels, "let the restored Swarm give this node tasks")
-        for node in state.swarm_nodes
-        if node.id == swarm.node_id and node.availability == "pause"
-    ]
+    """Return the changes that activate this node, which `BackupTools.restore_swarm` paused."""
+    node = swarm_nodes.by_id(state.swarm_nodes, swarm.node_id)
+    if node is None or node.availability != "pause":
+        return []
+    reason = "let the restored Swarm give this node tasks"
+    return [RetireAllJobs(), SetSwarmNode(node, "active", node.labels, reason)]
 
 
 def _remove_former_managers(state: ClusterRestoreState, swarm: SwarmInfo) -> list[Change]:

@@ -175,6 +175,7 @@ def test_an_engine_without_consul_runs_with_its_options_all_the_same() -> None:
         *(
             "swarm",
             "services",
+            "jobs",
             "members",
             "labels",
             "volumes",

@@ -1,0 +1,32 @@
+"""What the agents need to know of the releases that laptop/deploy/releases.py stores."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Mapping
+
+from nodeagent.core import json_records
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject
+
+RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
+
+
+@frozen_dataclass
+class _Services:
+    services: Mapping[str, JsonObject]  # by the full name
+
+
+def release_text(data: str) -> str:
+    """Return the JSON in the `Data` of a release's config; "" if it is damaged."""
+    try:
+        return zlib.decompress(base64.b64decode(data)).decode()
+    except (ValueError, zlib.error):
+        return ""
+
+
+def listed_services(data: str) -> set[str]:
+    """Return the names of the services in the `Data` of a release's config."""
+    content = json_records.parse(_Services, release_text(data))
+    return set(content.services) if content else set()
