@@ -142,7 +142,7 @@ def _deploy(
 
 
 def _as_typed(arguments: argparse.Namespace) -> list[str]:
-    """Return the command with the options that decide what the stack is."""
+    """Return the command with its options, for advice that repeats it."""
     command = ["nodeagent", "deploy", *map(str, (arguments.directory, *arguments.files))]
     if arguments.name is not None:
         command += ["--name", arguments.name]
@@ -153,6 +153,8 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
     for key, replicas in arguments.scale:
         command += ["--scale", f"{key}={replicas}"]
     command += switch_options(arguments)
+    if arguments.timeout != TIMEOUT_S:
+        command += ["--timeout", f"{arguments.timeout:g}"]
     return [*command, "--prune"] if arguments.prune else command
 
 

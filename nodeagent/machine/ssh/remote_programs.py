@@ -25,8 +25,9 @@ _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in
 
 class EngineRefusal(OSError):
     def __init__(self: "EngineRefusal", status: int, message: object) -> None:
-        super().__init__(f"the Engine answers {status}: {message}")
-        self.status, self.message = status, str(message)
+        # A registry's errors arrive on several lines.
+        self.status, self.message = status, " ".join(str(message).split())
+        super().__init__(f"the Engine answers {status}: {self.message}")
 
 
 def identity() -> "dict[str, Any]":
