@@ -75,10 +75,12 @@ class StackRollout:
                 continue
             tasks = listing.tasks_of(service)
             outcome = self._judge(service, tasks, states.get(service.id))
-            stopping = [t for t in tasks if t.state == "running" and not t.is_wanted]
+            running = [t for t in tasks if t.state == "running" and t.node_id in listing.ready_ids]
             # A pending task may need the port or the memory of one that is stopping.
             is_pending = outcome.state == "troubled" and outcome.task is None
-            is_stopping = any(task.node_id in listing.ready_ids for task in stopping)
+            # Just after a change, the orchestrator may not have chosen the surplus tasks yet.
+            has_surplus = service.is_replicated and len(running) > service.replicas
+            is_stopping = has_surplus or not all(task.is_wanted for task in running)
             if (outcome.state == "done" or is_pending) and is_stopping:
                 outcome = ServiceOutcome(name, "starting", "its old tasks are stopping")
             outcomes.append(outcome)

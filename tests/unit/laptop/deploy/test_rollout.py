@@ -55,6 +55,11 @@ CASES = {
         lambda s: [task(), *[numbered("running", DesiredState="remove")] * (s < 7)],
         ("done", 7),
     ),
+    "has a surplus task that the Swarm has not chosen yet": (
+        service(),
+        lambda s: [task(), *[numbered("running")] * (s < 2)],
+        ("done", 2),
+    ),
     "is paused": (service("paused"), lambda _: [task()], ("failed", 0)),
     "starts slowly": (service(), lambda _: [task("starting")], ("waiting", None)),
     "has no image": (service(), lambda s: [numbered("rejected", s // 5)], ("failed", 10)),
