@@ -188,7 +188,8 @@ class OneOffPlanner:
             return
         swarm, shared = self.locations.swarm, self.locations.shared
         has_several_tasks = self.service.is_global or self.service.replicas > 1
-        for writer in writers.service_writers(self._own_services, swarm, shared):
+        services = [each for each in self._own_services if not _is_stopped(each)]
+        for writer in writers.service_writers(services, swarm, shared):
             if writer.is_on_shared_storage:
                 is_in_the_way = bool(writer.node_ids) and not has_several_tasks
             else:
@@ -202,9 +203,7 @@ class OneOffPlanner:
         if is_concurrent(self.service):
             return
         for service in self._own_services:
-            is_stopped = STOP_CONSTRAINT in service.template.constraints or not (
-                service.is_global or service.replicas
-            )
+            is_stopped = _is_stopped(service)
             for _, is_shared in writers.written_mounts(service, shared):
                 for task in swarm.all_tasks_of(service):
                     is_near = task.node_id in (swarm.ready_ids if is_shared else {node.id})
@@ -261,6 +260,11 @@ def may_run_on(service: SwarmService, node: SwarmNode) -> bool:
     """Whether a node meets the service's constraints, even if the service has been stopped."""
     spec = with_constraints(service, one_off_spec.own_constraints(service))
     return meets_constraints(SwarmService.with_spec(spec).template, node)
+
+
+def _is_stopped(service: SwarmService) -> bool:
+    has_tasks = service.is_global or service.replicas > 0
+    return not has_tasks or STOP_CONSTRAINT in service.template.constraints
 
 
 def _obstacle_in(offer: NodeOffer | str) -> str:

@@ -22,7 +22,7 @@ TIMEOUT_S = 240
 IMAGES = f"""
 docker tag {cluster.BOX_IMAGE} shop:1.0
 mkdir /tmp/bare && cd /tmp/bare
-docker run --rm shop:1.0 sh -c 'cat "$(command -v cat)"' >cat
+docker run --rm shop:1.0 cat /proc/self/exe >cat
 cp -L /usr/lib/*/libmount.so.1 preload.so
 chmod 755 . cat preload.so
 tar -c . | docker import --change 'ENV LD_PRELOAD=/preload.so' --change 'VOLUME /tmp' - bare:1

@@ -16,18 +16,21 @@ import pytest
 
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.json_records import dump
 from nodeagent.laptop.applications import one_off, one_off_on_node, one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner
 from nodeagent.laptop.applications.one_off_spec import DIRECTORY, NodeOffer
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import holds
+from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 from nodeagent.shared.volumes.judge import judge_volumes
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 from tests.unit.laptop.answering_machines import machines
 from tests.unit.laptop.test_sessions import add_swarm
-from tests.unit.shared.volumes.cluster import NODES, cluster, service
+from tests.unit.shared.volumes.cluster import KEYS, NODES, cluster, service
 
 __all__ = ["machines"]
 NAME = "shop_db-exec-1"
@@ -222,8 +225,25 @@ def test_no_second_writer_is_reported_if_the_service(services):
     assert judge_volumes(cluster(*services, started(made, node)))["data"].conflicts == []
 
 
-def test_it_waits_for_the_task_of_a_service_that_was_just_stopped():
-    assert set(plan(cluster(service("shop_db", replicas=0)))[2]) == {"shop_db.1"}
+@pytest.mark.parametrize(
+    "stopped",
+    [
+        service("shop_db", replicas=0),
+        constrained(changed(service("shop_db"), Mode={"Global": {}}), one_off_spec.STOP_CONSTRAINT),
+    ],
+    ids=["replicated", "global"],
+)
+def test_it_waits_for_the_task_of_a_service_that_was_just_stopped(stopped):
+    assert set(plan(cluster(stopped))[2]) == {"shop_db.1"}
+
+
+def test_it_is_refused_during_a_move_that_has_yet_to_block_the_service():
+    volumes = (WantedVolume("data", {}),)
+    move = VolumeRestore("1", 0, volumes, ("shop_db",), node="birch", source="alder", is_move=True)
+    locations = cluster(STOPPED)
+    entries = {**locations.entries, KEYS.volume_restore("1"): Entry(dump(move), 1)}
+    with pytest.raises(RefusedError, match="the move of data has not finished"):
+        plan(replace(locations, entries=entries))
 
 
 def test_it_takes_a_service_and_not_a_task(machines, capfd):
