@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -125,7 +126,23 @@ def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
     assert "_data.has-moved" in worker.sh(start, check=False)
 
 
-def test_a_renamed_database_is_refused_and_loses_no_row_with_prune(owner: Owner) -> None:
-    said = owner.laptop.must(shop.write(owner))
-    [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
-    shop.rename_under_a_client(owner, node, "postgres")
+def test_no_row_is_lost_by_a_rename_or_by_an_update_in_the_images_volume(owner: Owner) -> None:
+    """The two stacks are deployed at the same time, because each deployment mostly waits."""
+    with ThreadPoolExecutor() as pool:
+        update = pool.submit(update_in_the_images_volume, owner)
+        said = owner.laptop.must(shop.write(owner))
+        [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
+        shop.rename_under_a_client(owner, node, "postgres")
+        update.result()
+
+
+def update_in_the_images_volume(owner: Owner) -> None:
+    """The file's volume is one directory too high, so the rows are in the image's own."""
+    mount = "database:/var/lib/postgresql"
+    owner.laptop.must(shop.write(owner, stack="wiki", mount=mount))
+    node = shop.node_of(owner, "wiki")
+    query(node, "CREATE TABLE words AS SELECT 'kept' AS word", "wiki_db")
+    old = volumes.container(node, "wiki_db")
+    owner.laptop.must(shop.write(owner, stack="wiki", mount=mount, release=2))
+    assert volumes.container(node, "wiki_db") != old
+    assert query(node, ROWS, "wiki_db") == "kept"
