@@ -45,9 +45,16 @@ _PAGES = (
     "github-actions.md",
 )
 
-#: The stand-in for the reader's application. Its base image has psql and BusyBox.
+#: The stand-in for the reader's application. It has psql and BusyBox, and declares no volume.
 APPLICATION = {
-    "Dockerfile": 'FROM postgres:17\nCOPY . /app\nCMD ["/app/serve"]\n',
+    "Dockerfile": """\
+FROM scratch
+COPY --from=postgres:17 / /
+ENV PATH=/usr/local/bin:/bin
+STOPSIGNAL SIGINT
+COPY . /app
+CMD ["/app/serve"]
+""",
     "version": "1.0",
     "serve": "#!/bin/sh\ntrap exit INT\nhttpd -f -p 8080 -h /app &\nwait\n",
     "sql": """\

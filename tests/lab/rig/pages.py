@@ -57,7 +57,7 @@ def steps(page: Path, without: Iterable[str] = ()) -> list[Command | File]:
     for language, code in re.findall(r"```(\w+)\n(.*?)```", text, re.DOTALL):
         if language == "console":
             found += commands(code)
-        else:
+        elif language != "text" or code.startswith("# "):  # other text is only an example
             found.append(File(code.partition("\n")[0].removeprefix("# "), code))
     return found
 
