@@ -54,6 +54,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             exit_code = _run(argv)
         finally:
             sys.stdout.flush()  # now, or Python would report a write error itself when it exits
+    except KeyboardInterrupt:  # a second Ctrl-C, or one that comes as the command ends
+        return 130
     except BrokenPipeError:
         standard_streams.discard_output()
     except OSError as error:

@@ -184,9 +184,11 @@ class _Interruptions:
         self.end()
         signal.set_wakeup_fd(-1)
         os.close(self._wakeup_writer)
-        self._join_waker()  # or it could still pass a signal on when the handlers are gone
-        while self._handlers:
-            signal.signal(*self._handlers.popitem())
+        try:
+            self._join_waker()  # or it could still pass a signal on when the handlers are gone
+        finally:
+            while self._handlers:
+                signal.signal(*self._handlers.popitem())
 
     def _wake_main_thread(self, reader: int) -> None:
         """Any thread can receive a signal. Only the main thread handles it, and may be waiting."""

@@ -20,7 +20,9 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import JOB_LABEL, JOB_RESULT_LABEL, SwarmService, SwarmTask
+from nodeagent.shared.backups import holds
 from nodeagent.shared.records.job_records import JobLog, JobResult
+from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import job_result, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -83,6 +85,26 @@ def has_done_its_work(swarm: SwarmListing, service: SwarmService) -> bool:
     return len(completed) >= max(service.replicas, 1) and not any(task.is_active for task in last)
 
 
+def is_left_alone(swarm: SwarmListing, service: SwarmService) -> bool:
+    """Whether a restore or a move must not update a service, because that could run it again.
+
+    A server that has failed is not meant to run once, and a restore may be what repairs it. A
+    service that is held has been stopped by that hold.
+    """
+    if service.is_job or service.is_one_off:
+        return True
+    if holds.is_held(service) or not has_ended(swarm, service):
+        return False
+    has_completed = all(slot[-1].state == "complete" for slot in swarm.slots_of(service))
+    return has_completed or runs_once(service)
+
+
+def services_to_hold(swarm: SwarmListing, restore: VolumeRestore) -> list[SwarmService]:
+    """Return the services that a restore or a move blocks and pins."""
+    named = [each for each in swarm.services if each.name in restore.services]
+    return [each for each in named if not is_left_alone(swarm, each)]
+
+
 def can_be_retired(swarm: SwarmListing, service: SwarmService) -> bool:
     """Whether retiring a service would interrupt nothing. It has to be one of `deploy`'s."""
     if service.is_retired or service.is_one_off:
@@ -105,9 +127,13 @@ def retired_spec(
     A Swarm cannot change a service's mode, so one of its own jobs has to be removed first.
     """
     result = _result(swarm, service, read_log)
-    label = json_records.dump(replace(result, error=error or result.error))
+    return spec_with_result(service, replace(result, error=error or result.error))
+
+
+def spec_with_result(service: SwarmService, result: JobResult) -> JsonObject:
+    """Return the spec of a service that is retired with this result."""
     spec = as_service(service) if service.is_swarm_job else service.spec
-    labels = {**nested_object(spec, "Labels"), JOB_RESULT_LABEL: label}
+    labels = {**nested_object(spec, "Labels"), JOB_RESULT_LABEL: json_records.dump(result)}
     return {**spec, "Labels": labels, "Mode": {"Replicated": {"Replicas": 0}}}
 
 

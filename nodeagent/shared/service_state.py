@@ -101,7 +101,8 @@ def states_of(swarm: SwarmListing, now: float) -> dict[str, ServiceState]:
 
 
 def _states(swarm: SwarmListing, ages: Ages) -> dict[str, ServiceState]:
-    return {each.id: state_of(swarm, each, ages) for each in swarm.services if not each.is_job}
+    judged = [each for each in swarm.services if not (each.is_job or each.is_one_off)]
+    return {each.id: state_of(swarm, each, ages) for each in judged}
 
 
 def state_of(swarm: SwarmListing, service: SwarmService, ages: Ages) -> ServiceState:

@@ -6,16 +6,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
-
-if TYPE_CHECKING:
-    from nodeagent.shared.records.volume_records import VolumeRestore
 
 _REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
 _REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
@@ -44,10 +40,6 @@ class SwarmListing:
     def ready_ids(self) -> frozenset[str]:
         """The ids of the nodes that are ready."""
         return frozenset(node.id for node in self.nodes if node.state == "ready")
-
-    def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
-        """Return the services that a restore blocks, except jobs, which an update would rerun."""
-        return [each for each in self.services if each.name in restore.services and not each.is_job]
 
     def ready_node(self, name: str) -> SwarmNode | None:
         return next(

@@ -28,6 +28,7 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import (
@@ -243,8 +244,10 @@ class Move:
         placement.check_admitted(move, swarm)
         placement.check_anonymous_volumes(move, records.locations(swarm))
         for service in map(swarm.by_name.__getitem__, move.services):
-            if service.is_updating or (service.is_job and swarm.running_tasks(service)):
-                activity = "is running" if service.is_job else "is being updated"
+            runs_once = service.is_job or service.is_one_off
+            is_active = any(task.is_active for task in swarm.tasks_of(service))
+            if service.is_updating or (runs_once and is_active):
+                activity = "is running" if runs_once else "is being updated"
                 raise RefusedError(f"{service.name} {activity}: run this again when that has ended")
         size = sum(_sizes(move, records).values())
         free_gib = records.nodes[move.node].free_gib
@@ -272,7 +275,7 @@ class Move:
         self.say(f"This moves from {move.source} to {move.node}:")
         for line in table([("VOLUME", "SIZE AT ITS LAST BACKUP"), *rows]):
             self.say(line)
-        if names := ", ".join(each.name for each in swarm.services_of(move)):
+        if names := ", ".join(each.name for each in jobs.services_to_hold(swarm, move)):
             self.say(
                 "The volumes are first copied while they are in use. Then these services stop "
                 f"until the last changes are copied: {names}. They get a constraint that keeps "
@@ -319,7 +322,7 @@ class Move:
 
     def _share_logins(self, move: VolumeRestore, records: ClusterRecords) -> list[Op]:
         """Return the write that lets the target pull private images; the API hides their logins."""
-        services, logins = SwarmListing.read(self.host).services_of(move), {}
+        services, logins = jobs.services_to_hold(SwarmListing.read(self.host), move), {}
         if self.tools is not None and services:
             with contextlib.suppress(HostError, ValueError):
                 store = self.tools.read_swarm_store(swarm_mode.data_root(self.host) / "swarm")

@@ -31,6 +31,7 @@ from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.machine.linux import proc
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
+from nodeagent.shared import jobs
 from nodeagent.shared.firewall import rule_sets
 
 
@@ -499,7 +500,10 @@ def _capture_nodes(context: Context) -> Items:
 def _capture_services(context: Context) -> Items:
     """Return each service's desired replicas, and the settings that decide where tasks run."""
     items = {}
-    for service in map(SwarmService, query_engine(context, "/services")):
+    for listed in map(SwarmService, query_engine(context, "/services")):
+        if listed.is_one_off:
+            continue
+        service = SwarmService.with_spec(jobs.spec_of_last_run(listed))
         template = service.template
         settings = {
             "image": template.image,

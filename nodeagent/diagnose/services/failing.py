@@ -28,6 +28,7 @@ from nodeagent.core import json_records
 from nodeagent.core.error_texts import DISK_FULL
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import HOUR_S, format_duration
+from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.services import scheduler, writers
 from nodeagent.diagnose.services.failed_task import explain_failed_task
 from nodeagent.diagnose.services.failures import (
@@ -49,8 +50,10 @@ from nodeagent.machine.swarm.services import (
     SwarmService,
     SwarmTask,
 )
+from nodeagent.shared import jobs
 from nodeagent.shared.findings import Severity
 from nodeagent.shared.fixes import Fix, Fixes
+from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import is_name
 from nodeagent.shared.service_state import (
     LONG_RUN_S,
@@ -67,6 +70,7 @@ from nodeagent.shared.swarm_listing import SwarmListing
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
 LONG_DELAY_S = 60.0  # with this restart delay or more, one failure keeps a service down
+JOB_LOG_LINES = 5
 _ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that these need
 
 
@@ -92,6 +96,10 @@ def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[Servi
 
 def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[ServiceFailure]:
     """Return the persistent failures of a service, or else its first transient failure."""
+    if service.is_one_off:
+        return []
+    if result := JobResult.of(service):
+        return [_explain_failed_run(service, result)] if result.error else []
     failures = [
         *_explain_restarts(state, service),
         *_explain_abandoned_slots(state, service),
@@ -108,7 +116,37 @@ def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[Servic
         replace(each, explanation=writers.with_one_writer(state.swarm, service, each.explanation))
         for each in failures
     ]
+    if service.is_job and jobs.has_ended(state.swarm, service):
+        failures = list(map(_without_updates, failures))
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
+
+
+def _explain_failed_run(service: SwarmService, result: JobResult) -> ServiceFailure:
+    """A retired job has no tasks any more, only the result in its label."""
+    place = f" on {safe_line(join_names(result.nodes))}" if result.nodes else ""
+    lines = result.logs[0].text.splitlines()[-JOB_LOG_LINES:] if result.logs else []
+    explanation = Explanation(
+        kind="job-failed",
+        cause=f"its last run{place} has failed: {safe_line(result.error)}",
+        nodes=result.nodes,
+        evidence=("the next `nodeagent deploy` of its stack runs it again",),
+    )
+    return ServiceFailure(
+        service=service.name,
+        symptom="is a failed job that is not restarted",
+        explanation=explanation,
+        severity="warn",
+        log_lines=tuple(safe_line(line.partition(" ")[2]) for line in lines),
+    )
+
+
+def _without_updates(failure: ServiceFailure) -> ServiceFailure:
+    """An update would run it again, and only its owner knows whether it may run twice."""
+    why = failure.explanation
+    updates = [f"this runs it again: {fix.command}" for fix in why.fix if fix.updates_service]
+    repairs = tuple(fix for fix in why.fix if not fix.updates_service)
+    explanation = replace(why, fix=repairs, evidence=(*why.evidence, *updates))
+    return replace(failure, explanation=explanation)
 
 
 def _in_line_with_state(

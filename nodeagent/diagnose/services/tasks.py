@@ -258,7 +258,8 @@ def _known(
         state = states.get(each.id)
         is_awaited = state.is_awaited if state else each.name in unsettled or not may_complete(each)
         desired: int | None = each.desired_tasks
-        if each.is_job or (each.running_tasks < each.desired_tasks and not is_awaited):
+        runs_once = each.is_job or each.is_one_off
+        if runs_once or (each.running_tasks < each.desired_tasks and not is_awaited):
             desired = None if may_complete(each) else each.running_tasks
         is_rolled_back = each.was_rolled_back_by_swarm and each.name in warned
         service = KnownService(

@@ -28,7 +28,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmTask
-from nodeagent.shared.backups.backup_volumes import named_volumes
+from nodeagent.shared.backups.backup_volumes import mounts, named_volumes
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.reports.backup_list import BackupListing
@@ -244,11 +244,27 @@ class Undeployment:
         if saved and (removal.services or removal.releases):
             self.say("To restore the stack and its data:")
             self.say(f"  {self.directory.command('restore', self.stack)}")
+            self._say_volume_restores(_unmounted(saved, survey))
         elif saved:
             self.say("To restore the data:")
-            for name in dict.fromkeys(each.name for each in saved):
-                self.say(f"  {self.directory.command('restore', f'volume/{name}')}")
+            self._say_volume_restores(saved)
         self.say(Done(f"Stack {self.stack} is removed."))
+
+    def _say_volume_restores(self, volumes: Sequence[StackObject]) -> None:
+        for volume in volumes:
+            has_copies = sum(each.name == volume.name for each in volumes) > 1
+            options = ("--from", volume.node, "--node", volume.node) if has_copies else ()
+            self.say(f"  {self.directory.command('restore', f'volume/{volume.name}', *options)}")
+
+
+def _unmounted(volumes: Sequence[StackObject], survey: _Survey) -> list[StackObject]:
+    """Return the volumes that a restore of the stack omits, because none of its services has them.
+
+    After an interruption, the last release has the services that were removed.
+    """
+    current = survey.history.current
+    services = survey.removal.services or (current.content.swarm_services if current else ())
+    return [each for each in volumes if not any(mounts(user, each.name) for user in services)]
 
 
 def _taken_at(listing: BackupListing, volume: StackObject) -> float:

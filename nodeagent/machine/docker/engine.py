@@ -633,7 +633,8 @@ def _missing_tasks(client: EngineClient) -> dict[str, int]:
     """
     missing = {}
     for service in map(parse_swarm_service, client.services(status=True)):
-        if service.running_tasks < service.desired_tasks and not service.is_job:
+        runs_once = service.is_job or service.is_one_off
+        if service.running_tasks < service.desired_tasks and not runs_once:
             missing[service.name] = service.desired_tasks - service.running_tasks
     return missing
 

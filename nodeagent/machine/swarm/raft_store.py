@@ -25,6 +25,7 @@ _KINDS = {
 _SNAPSHOT_FIELDS = {in_action: in_snapshot for in_snapshot, in_action in _KINDS.values()}
 _REMOVE = 3  # `StoreActionKind`; the others create and update
 _MANAGER, _ACCEPTED, _ISSUED = 1, 1, 3  # `NodeRole`, `NodeSpec.Membership`, `IssuanceStatus.State`
+_COMPLETE = 576  # `TaskState`
 _PAUSED = 1  # `NodeSpec.Availability`
 _LAMPORT_CLOCK, _DATA_PATH_PORT = 6, 13  # fields of `Cluster`
 # A rotation of the Swarm's keys takes two ticks, so this covers a year of rotations.
@@ -82,6 +83,21 @@ class SwarmStore:
         return protobuf.bytes_field(
             self._find_object("service", service_id), 3, 2, 1, 10, 64
         ).decode()
+
+    def completed_replicas(self, service_id: str) -> tuple[int, int]:
+        """Return how many of a service's replicas have completed their last task, and of how many.
+
+        A global service has a replica on each node.
+        """
+        is_complete = {}
+        tasks = [
+            content for (kind, _), content in self.objects.items() if kind == _KINDS["task"][0]
+        ]
+        own = [each for each in tasks if protobuf.bytes_field(each, 4) == service_id.encode()]
+        for task in sorted(own, key=_created_at):
+            replica = protobuf.int_field(task, 5) or protobuf.bytes_field(task, 6)
+            is_complete[replica] = protobuf.int_field(task, 9, 2) == _COMPLETE
+        return sum(is_complete.values()), len(is_complete)
 
     def has_own_subnet(self, network_id: str) -> bool:
         """Whether a network's subnet was specified by the user, not allocated by the Swarm."""
@@ -157,3 +173,8 @@ class SwarmStore:
             if kind == _KINDS["cluster"][0]:
                 return content
         raise ValueError("no Swarm among the objects")
+
+
+def _created_at(content: bytes) -> tuple[int, int]:
+    """Return the seconds and nanoseconds of an object's `Meta.CreatedAt`."""
+    return protobuf.int_field(content, 2, 2, 1), protobuf.int_field(content, 2, 2, 2)

@@ -197,7 +197,8 @@ def last_repositories(
     taken_at: dict[str, float] = {}
     for repository in repositories:
         for volume in repository.volumes:
-            is_of_others = volume.services and service.name not in volume.services
+            is_listed = service.is_job or service.name in volume.services  # a job has no container
+            is_of_others = volume.services and not is_listed
             is_live_copy = volume.taken_at and not volume.is_stray
             if is_live_copy and mounts(service, volume.name) and not is_of_others:
                 taken_at[repository.name] = max(taken_at.get(repository.name, 0), volume.taken_at)

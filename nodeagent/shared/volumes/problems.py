@@ -11,6 +11,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import restore_advice
 from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts, stops
 from nodeagent.shared.records.volume_records import (
@@ -263,7 +264,8 @@ def _on_wrong_copy(
     location = locations.location_of_service(service)
     home = locations.node_at(location) if location else None
     unmet = pins.unmet_constraints(service, home) if home else []
-    if not wrong and not (unmet and service.replicas and not service.is_job):
+    wants_tasks = service.replicas and not jobs.is_left_alone(locations.swarm, service)
+    if not wrong and not (unmet and wants_tasks):
         return None
     volumes = tuple(wrong or filter(locations.is_recorded, locations.volumes_of(service)))
     last = locations.location_of(volumes[0])
@@ -285,6 +287,8 @@ def _on_wrong_copy(
     pin = location_constraint(volumes[0])
     notes.insert(0, pins.stack_file_advice(name, [each.text for each in unmet], pin))
     commands = pins.commands_to_gather(service, unmet, pin)
+    if jobs.is_left_alone(locations.swarm, service):
+        commands = []
     fix = tuple(restarts(each, place=A_SERVER, updates_service=True) for each in commands)
     return DataProblem("wrong-copy", name, volumes, message, fix, tuple(notes))
 

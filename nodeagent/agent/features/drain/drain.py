@@ -559,7 +559,7 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
 def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:
     """Whether a task of the service is still running on the node, although it should stop."""
     for task in workload.tasks:
-        is_to_end = node.availability == "drain" or task.is_wanted_by_job or not task.is_wanted
+        is_to_end = node.availability == "drain" or workload.service.is_job or not task.is_wanted
         if task.node_id == node.id and task.state == "running" and is_to_end:
             return True
     return False

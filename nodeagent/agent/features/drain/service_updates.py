@@ -151,7 +151,7 @@ class Workload:
     @property
     def wanted_tasks(self) -> list[SwarmTask]:
         """The tasks that should be running, except those of a job, which are never moved."""
-        return [task for task in self.tasks if task.is_wanted and not task.is_wanted_by_job]
+        return [] if self.service.is_job else [task for task in self.tasks if task.is_wanted]
 
     @property
     def running_tasks(self) -> list[SwarmTask]:

@@ -49,6 +49,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
 from nodeagent.shared.service_state import (
     LOOP_LENGTH,
+    has_succeeded,
     state_of,
     unresolved_failures,
     waits_for_next_period,
@@ -303,6 +304,8 @@ USUAL_START_S = 20.0  # `diagnose` does not report a younger task that has no er
 def looks_healthy(state: SwarmSnapshot, service: SwarmService) -> bool:
     """Whether each replica is running or starting normally, so there is nothing to explain."""
     slots = state.swarm.slots_of(service)
+    if service.is_job and has_succeeded(service, state.swarm.tasks_of(service)):
+        return True
     if not service.is_job and not state_of(state.swarm, service, state.ages).is_awaited:
         return not (service.is_paused or service.was_rolled_back_by_swarm)
     if not slots or service.is_paused or service.was_rolled_back_by_swarm:

@@ -14,6 +14,7 @@ from nodeagent.agent.features.service_failures.records import SwarmSnapshot
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.records.job_records import JobResult
 
 #: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.
 Query = Callable[[str], Any]
@@ -53,6 +54,10 @@ def is_settled(service: SwarmService) -> bool:
 
 def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> bool:
     """Whether a service's counts are not enough to judge it, so that its tasks have to be read."""
+    if service.is_one_off:
+        return False
+    if result := JobResult.of(service):
+        return bool(result.error)
     if service.is_updating or service.is_paused or service.was_rolled_back_by_swarm:
         return True
     if service.is_job:

@@ -13,7 +13,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import restore_advice
+from nodeagent.shared.backups import backup_volumes, restore_advice
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import RepositoryRecord, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
@@ -55,7 +55,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
                 services, nodes, records.restores, restore_advice.directory_name(spec)
             )
             locations = read_locations(spec, host, records.entries)
-            volumes = list(_mark_strays(volumes, locations))
+            volumes = [_with_users(each, locations) for each in _mark_strays(volumes, locations)]
             for problem in find_problems(locations, restore_advice.directory_name(spec)):
                 notes += [problem.message, *(f"  {fix}" for fix in problem.fix)]
     for name, each in reports.items():
@@ -94,6 +94,12 @@ def _mark_strays(volumes: Iterable[ListedVolume], locations: Locations) -> Itera
                 yield replace(volume, is_stray=True)
         elif not (volume.is_lost and is_elsewhere and volume.name in locations.users):
             yield volume
+
+
+def _with_users(volume: ListedVolume, locations: Locations) -> ListedVolume:
+    """Keep only the services that still mount a volume, since restoring those brings it back."""
+    users = {each.name for each in backup_volumes.users(locations.swarm.by_name, [volume.name])}
+    return replace(volume, services=tuple(name for name in volume.services if name in users))
 
 
 def _listed(repository: RepositoryRecord, volume: VolumeState, *, is_lost: bool) -> ListedVolume:

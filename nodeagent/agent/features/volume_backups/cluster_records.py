@@ -192,8 +192,15 @@ class ClusterRecords:
         for repository in self.repositories:
             for volume in () if self.is_live(repository.name) else repository.volumes:
                 is_open = volume.taken_at > replaced_at.get((repository.name, volume.name), 0.0)
-                if volume.is_active and is_open and not volume.is_stray:
+                is_lost = is_open and not self._is_on_renamed_node(repository, volume)
+                if volume.is_active and is_lost and not volume.is_stray:
                     yield repository, volume
+
+    def _is_on_renamed_node(self, repository: RepositoryRecord, volume: VolumeState) -> bool:
+        """A machine keeps the end of its repository's name when its host name changes."""
+        digest = repository.name.removeprefix(repository.node)
+        same = [node for name, node in self.nodes.items() if node.repository == f"{name}{digest}"]
+        return any(each.name == volume.name for node in same for each in node.report.volumes)
 
 
 def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:

@@ -33,6 +33,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.holds import (
     LABEL_PREFIX,
@@ -122,7 +123,7 @@ def _advance_restores(records: ClusterRecords, swarm: SwarmListing, now: float) 
     if unused := logins - {records.keys.registry_logins(each.id) for each in early}:
         yield DeleteKeys(tuple(sorted(unused)), "forget the registry logins of a move")
     for restore in records.restores:
-        is_needed = restore.replaces or any(map(is_held, swarm.services_of(restore)))
+        is_needed = restore.replaces or any(map(is_held, jobs.services_to_hold(swarm, restore)))
         if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
             key = records.keys.volume_restore(restore.id)
             yield DeleteKeys((key,), "forget a restore of volumes that has ended")
@@ -151,7 +152,7 @@ def _may_end(
     lacks_services = not swarm.by_name.keys() >= set(restore.services)
     if restore.is_awaited and lacks_services and not _is_overdue(restore, (), now):
         return False  # its command is about to create them
-    for service in swarm.services_of(restore):
+    for service in jobs.services_to_hold(swarm, restore):
         own = _holding(service, records.restores)
         if any(each.state != "done" for each in own) or _due_pin(service, records, swarm, now):
             return False
@@ -286,7 +287,7 @@ def _constrain_services(
     records: ClusterRecords, swarm: SwarmListing, now: float
 ) -> Iterator[Change]:
     for service in swarm.services:
-        due = None if service.is_job else _due_update(service, records, swarm, now)
+        due = _due_update(service, records, swarm, now)
         if due and not pinning.refusal_of(records, service):
             spec, reason = due
             yield from pinning.update(records, service, spec, now, reason)
@@ -297,11 +298,12 @@ def _due_update(
 ) -> tuple[JsonObject, str] | None:
     """Return the spec that a service needs next, and the reason."""
     name, others = service.name, other_constraints(service)
+    reason = f"remove the constraint by which {name} has waited for its volumes"
+    release = with_constraints(service, others), reason
+    if jobs.is_left_alone(swarm, service):
+        return release if service.is_retired and is_held(service) else None
     if not _holding(service, records.restores):
-        if not _is_release_due(service, records, swarm, now):
-            return None
-        reason = f"remove the constraint by which {name} has waited for its volumes"
-        return with_constraints(service, others), reason
+        return release if _is_release_due(service, records, swarm, now) else None
     if not is_held(service):
         reason = f"add the constraint by which {name} waits for its volumes"
         return with_constraints(service, [*others, constraint(name)]), reason

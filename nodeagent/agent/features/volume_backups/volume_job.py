@@ -123,7 +123,14 @@ class VolumeJob:
         labels = local_volumes.labels_by_service(containers, grant.labels)
         shared, now = own_shared_storage(self.host), self.host.clock.now()
         states = local_volumes.select(
-            self.report.volumes, containers, volumes, labels, shared, now, grant.strays
+            self.report.volumes,
+            containers,
+            volumes,
+            labels,
+            shared,
+            now,
+            grant.strays,
+            grant.of_retired,
         )
         skipped = {each.name for each in states if _has_no_files(each.name, volumes)}
         states = tuple(replace(s, is_active=False) if s.name in skipped else s for s in states)

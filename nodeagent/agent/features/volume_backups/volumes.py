@@ -25,9 +25,10 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds, restore_advice
 from nodeagent.shared.backups.backup_names import password, repository_name
-from nodeagent.shared.backups.backup_volumes import backup_labels
+from nodeagent.shared.backups.backup_volumes import backed_up_mounts, backup_labels
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.volume_records import (
     Grant,
@@ -205,6 +206,7 @@ def _grant_changes(
             saves=tuple(_granted_save(restore, swarm) for restore in saves),
             strays=tuple(strays.get(name, ())),
             deleted={volume: at.identity for volume, at in deleted.items() if at.node == name},
+            of_retired=_volumes_of_retired(name, locations),
         )
         news += [(each.id, each.may_exchange) for each in grant.restores]
         news += [(each.id, each.action) for each in grant.saves]
@@ -226,6 +228,18 @@ def _strays_by_node(locations: Locations) -> dict[str, list[str]]:
     return strays
 
 
+def _volumes_of_retired(node: str, locations: Locations) -> dict[str, tuple[str, ...]]:
+    """Return the retired services by their volumes on a node, where they have no container left."""
+    found: dict[str, tuple[str, ...]] = {}
+    retired = [each for each in locations.swarm.services if each.is_retired]
+    for service in sorted(retired, key=lambda each: each.name):
+        for name in dict.fromkeys(mount.data_name for mount in backed_up_mounts(service)):
+            homes = locations.nodes_of(name) or locations.nodes_with_copy(name)
+            if any(each.name == node for each in homes):
+                found[name] = (*found.get(name, ()), service.name)
+    return found
+
+
 def _service_labels(node: str, swarm: SwarmListing) -> dict[str, dict[str, str]]:
     """Return the backup labels of only this node's services: a dump command may hold a password."""
     node_ids = {each.id for each in swarm.nodes if each.name == node}
@@ -242,7 +256,7 @@ def _granted(
     restore: VolumeRestore, records: ClusterRecords, swarm: SwarmListing, secrets: ServerSecrets
 ) -> GrantedRestore:
     repository = next(each.backup.repository for each in restore.volumes if each.backup)
-    are_held = all(map(holds.is_held, swarm.services_of(restore)))
+    are_held = all(map(holds.is_held, jobs.services_to_hold(swarm, restore)))
     return GrantedRestore(
         restore.id,
         restore.volumes,
@@ -263,14 +277,16 @@ def _images_to_pull(
         return {}
     text = records.value(records.keys.registry_logins(restore.id))
     logins = (json_records.parse(RegistryLogins, text) or RegistryLogins({})).by_service
-    services = sorted(swarm.services_of(restore), key=lambda each: (each.name in logins, each.name))
+    services = sorted(
+        jobs.services_to_hold(swarm, restore), key=lambda each: (each.name in logins, each.name)
+    )
     return {
         each.template.image: logins.get(each.name, "") for each in services if each.template.image
     }
 
 
 def _granted_save(restore: VolumeRestore, swarm: SwarmListing) -> GrantedSave:
-    services = swarm.services_of(restore)
+    services = jobs.services_to_hold(swarm, restore)
     graces = [each.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S for each in services]
     save = GrantedSave(
         restore.id,

@@ -13,6 +13,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.disruption import data_objection, find_anonymous_data, reported_anonymous
 from nodeagent.shared.records.volume_records import VolumeRestore
@@ -25,7 +26,7 @@ from nodeagent.spec.spec import NodeSpec
 def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
     """Raise RefusedError unless the services can run on the target node once they are pinned."""
     node, commands = swarm.ready_node(restore.node), []
-    for service in swarm.services_of(restore):
+    for service in jobs.services_to_hold(swarm, restore):
         pinned = SwarmService.with_spec(pinning.pinned(service, restore))
         commands += pins.commands_to_admit(pinned, node) if node else []
     if commands:
@@ -52,7 +53,9 @@ def check_anonymous_volumes(restore: VolumeRestore, locations: Locations) -> Non
 
 def unpinned(restore: VolumeRestore, swarm: SwarmListing) -> list[tuple[SwarmService, JsonObject]]:
     """Return the services that lack their pin, each with the spec that has it."""
-    specs = [(each, pinning.pinned(each, restore)) for each in swarm.services_of(restore)]
+    specs = [
+        (each, pinning.pinned(each, restore)) for each in jobs.services_to_hold(swarm, restore)
+    ]
     return [(service, spec) for service, spec in specs if spec != service.spec]
 
 

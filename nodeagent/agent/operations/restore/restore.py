@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 
@@ -42,6 +42,7 @@ from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import (
     backup_names,
     backup_volumes,
@@ -50,7 +51,13 @@ from nodeagent.shared.backups import (
     restore_advice,
     restore_states,
 )
-from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice, left_out_lines, option_lines
+from nodeagent.shared.backups.choice import (
+    CLOCK_TOLERANCE_S,
+    MAX_OPTIONS,
+    Choice,
+    left_out_lines,
+    option_lines,
+)
 from nodeagent.shared.backups.storage import Storage, StoredBackups, repositories_named
 from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
@@ -266,7 +273,7 @@ class RestoreOperation:
         services = [
             service
             for restore in restores
-            for service in swarm.services_of(restore)
+            for service in jobs.services_to_hold(swarm, restore)
             if not backup_volumes.is_single(service) and not restore.is_awaited
             if {node.name for node in swarm.nodes_of(service)} - targets
         ]
@@ -374,6 +381,7 @@ class RestoreOperation:
             waiting.until_released(self.host, names)
             self.say(f"Nothing holds {', '.join(names) or 'a service'} any more.")
             waiting.until_up(self.host, (), names, self.request.directory, self.say)
+            waiting.say_if_stacks_are_down(self.host, names, self.request.directory, self.say)
             return
         restores, created = [*plan.restores, *plan.begun], plan.planner.missing
         finished = waiting.until_finished(self.spec, self.host, restores, self.say)
@@ -386,6 +394,8 @@ class RestoreOperation:
                     self.say(f"  {shlex.join(command)}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
+        restored = {*created, *(name for each in finished for name in each.services)}
+        waiting.say_if_stacks_are_down(self.host, restored, self.request.directory, self.say)
         for line in plan.remarks:
             self.say(line)
 
@@ -415,12 +425,7 @@ class RestoreOperation:
         for name in names:
             service = subject.backup.services[name]
             create_from_backup(
-                "service",
-                name,
-                subject.backup,
-                self.tools,
-                self.say,
-                is_held=name in held and not service.is_job,
+                "service", name, subject.backup, self.tools, self.say, is_held=name in held
             )
             if name not in held and not self.spec.backups.volumes.repository:
                 for line in backup_list.describe_volumes(subject.backup, [service.data]):
@@ -444,12 +449,14 @@ class RestoreOperation:
                 missing = [each for each in saved if each.name not in swarm.by_name]
                 return RestoreSubject([*present, *missing], backup)
         if not present:
-            raise RefusedError(self._why_not_found())
+            commands = self._with_full_names(swarm.by_name) if request.kind != "stack" else []
+            suggestion = ["Or did you mean:", *commands] if commands else []
+            raise RefusedError("\n".join([self._why_not_found(), *suggestion]))
         return RestoreSubject(present)
 
     def _services_named(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
         """Return the service with this name, or else the services of the stack with this name."""
-        kind = self.request.kind
+        kind, services = self.request.kind, [each for each in services if not each.is_one_off]
         named = [each for each in services if each.name == name and kind != "stack"]
         return named or [each for each in services if each.stack == name and kind != "service"]
 
@@ -461,6 +468,7 @@ class RestoreOperation:
             return RestoreSubject(users, volumes=[name])
         if not self.spec.backups.volumes.repository:
             raise RefusedError(self._why_nothing_to_restore())
+        self._refuse_short_volume_name(swarm)
         if request.new_name:
             return RestoreSubject(users, volumes=[name], former_names={name: request.name})
         if users:
@@ -470,6 +478,24 @@ class RestoreOperation:
         others = [other for each in last for other in each.stored_with if "/" not in other]
         unused = [other for other in others if not backup_volumes.users(swarm.by_name, [other])]
         return RestoreSubject(volumes=[name, *unused])
+
+    def _refuse_short_volume_name(self, swarm: SwarmListing) -> None:
+        """Raise RefusedError if the name lacks the prefix that its stack has given to a volume."""
+        name = self.request.name
+        if backup_volumes.users(swarm.by_name, [name]):
+            return
+        known = {each.volume for each in self._all_volumes.volumes}
+        known.update(ClusterRecords.read(self.spec, self.host).locations(swarm).volumes)
+        if name not in known and (commands := self._with_full_names(known)):
+            raise RefusedError("\n".join([f"there is no volume {name}. Did you mean:", *commands]))
+
+    def _with_full_names(self, names: Iterable[str]) -> list[str]:
+        """Return the command for each of these names that is the requested one, with a stack's."""
+        request = self.request
+        found = sorted(name for name in names if name.endswith(f"_{request.name}"))[:MAX_OPTIONS]
+        commands = [replace(request, name=name).whole_command for name in found]
+        plan = ["--plan"] if request.is_plan else []
+        return [f"  {one_line(shlex.join([*command, *plan]))}" for command in commands]
 
     def _find_renamed(self, swarm: SwarmListing) -> RestoreSubject:
         """Resolve --as: match a service's volumes by mount target, and a stack's by name."""

@@ -1,7 +1,7 @@
 """Restores one service, secret, config or network from a cluster backup into a running Swarm.
 
 Existing objects are left unchanged. A service is restored together with the objects that it uses,
-if the Swarm lacks them.
+if the Swarm lacks them. A job, or a service that had finished, comes back retired.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.contents import Backup, index_by_name
+from nodeagent.shared.records.job_records import JobResult
+from nodeagent.shared.records.release_records import RELEASE_LABEL, listed_services
 from nodeagent.shared.reports.backup_list import format_minute
 
 _NETWORK_KEYS = (
@@ -73,7 +76,7 @@ class _ObjectRestorer:
         if kind == "network":
             definition = self._network_definition(saved)
         elif kind == "service":
-            definition = self._service_definition(saved["Spec"])
+            definition = self._service_definition(self._without_another_run(SwarmService(saved)))
             registry_auth = self.store.registry_auth(_object_id(saved))
         else:
             data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
@@ -97,6 +100,30 @@ class _ObjectRestorer:
             definition["ConfigFrom"] = saved["ConfigFrom"]
         return definition
 
+    def _without_another_run(self, service: SwarmService) -> JsonObject:
+        """Return a service's spec; if it is meant to run once and has, a spec without tasks."""
+        if service.is_retired or not (service.is_job or jobs.runs_once(service)):
+            return service.spec
+        if service.is_swarm_job and not (service.is_global or self._is_deployed(service)):
+            # It keeps its mode, or Docker's client could not deploy it again.
+            mode = {"ReplicatedJob": {"MaxConcurrent": 0, "TotalCompletions": 0}}
+            return {**service.spec, "Mode": mode}
+        completed, replicas = self.store.completed_replicas(service.id)
+        if service.is_swarm_job:  # the store also has the tasks of its earlier runs
+            completed = service.completed_tasks
+        wanted = max(replicas, 1) if service.is_global else service.replicas
+        has_succeeded = 0 < wanted <= completed and not service.running_tasks
+        if not (has_succeeded or service.is_job):
+            return service.spec
+        error = "" if has_succeeded else "it had not succeeded when the backup was taken"
+        return jobs.spec_with_result(service, JobResult(error, min(completed, wanted), wanted))
+
+    def _is_deployed(self, service: SwarmService) -> bool:
+        """Whether a release in the backup lists a service."""
+        specs = [each["Spec"] for each in self.backup.objects_by_name("config").values()]
+        releases = [each for each in specs if RELEASE_LABEL in (each.get("Labels") or {})]
+        return any(service.name in listed_services(each.get("Data", "")) for each in releases)
+
     def _service_definition(self, saved: JsonObject) -> JsonObject:
         """Return a service's spec with the current ids of its secrets, configs and networks.
 
@@ -104,7 +131,7 @@ class _ObjectRestorer:
         """
         service = SwarmService.with_spec(saved)
         constraints = holds.other_constraints(service)
-        if self.is_held:
+        if self.is_held and not service.is_job:
             constraints.append(holds.constraint(service.name))
         definition = copy.deepcopy(with_constraints(service, constraints))
         task = definition["TaskTemplate"]

@@ -22,6 +22,8 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, holds, restore_advice
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import STABLE_S, ServiceState, wait_until_up
@@ -54,10 +56,8 @@ class ServicesNotUp(RefusedError):
 
     def __init__(self, left: Sequence[ServiceState], directory: str) -> None:
         self.reasons = list(map(str, left))
-        lines = ["the volumes are in place, but these services are not up:"]
-        lines += [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
-        lines += [f"  {shlex.join(['nodeagent', 'diagnose', directory, s.name])}" for s in left]
-        super().__init__("\n".join(lines))
+        heading = "the volumes are in place, but these services are not up:"
+        super().__init__("\n".join([heading, *_describe_not_up(left, directory)]))
 
 
 def until_finished(
@@ -230,7 +230,8 @@ def until_up(
     swarm = SwarmListing.read(host)
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
-    awaited = {s.id: s.name for s in swarm.services if s.name in names and not s.is_job}
+    named = [each for each in swarm.services if each.name in names]
+    awaited = {each.id: each.name for each in named if not _has_had_its_run(swarm, each)}
     left = wait_until_up(
         lambda: (SwarmListing.read(host), host.clock.now()),
         awaited,
@@ -245,13 +246,46 @@ def until_up(
         say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
+def _has_had_its_run(swarm: SwarmListing, service: SwarmService) -> bool:
+    return service.is_job or service.is_one_off or jobs.has_done_its_work(swarm, service)
+
+
+def say_if_stacks_are_down(host: Host, names: Collection[str], directory: str, say: Say) -> None:
+    """Warn about the other services in the stacks of these, which may fail on the restored data."""
+    swarm = SwarmListing.read(host)
+    stacks = {each.stack for each in swarm.services if each.name in names} - {""}
+    others = [each for each in swarm.services if each.stack in stacks and each.name not in names]
+    if not others:
+        return
+    left = wait_until_up(
+        lambda: (SwarmListing.read(host), host.clock.now()),
+        {each.id for each in others},
+        host.clock,
+        lambda names: say(f"Waiting for the rest of the stack: {names}"),
+        timeout_s=CRASH_PATIENCE_S,
+        patience_s=CRASH_PATIENCE_S,
+    )
+    if left:
+        say("Warning: the rest of the stack is not up:")
+        for line in _describe_not_up(left, directory):
+            say(line)
+
+
+def _describe_not_up(left: Sequence[ServiceState], directory: str) -> list[str]:
+    commands = [shlex.join(["nodeagent", "diagnose", directory, each.name]) for each in left]
+    lines = [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
+    return [*lines, *(f"  {command}" for command in commands)]
+
+
 def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
     """Raise RefusedError if a service that wants tasks cannot run on the node with its data."""
     problems, commands = [], []
     for restore in restores:
         node = swarm.ready_node(restore.node)
-        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
-        for service in users:
+        users = jobs.services_to_hold(swarm, restore) or backup_volumes.users(
+            swarm.by_name, restore.names
+        )
+        for service in (each for each in users if not jobs.is_left_alone(swarm, each)):
             admitting = pins.commands_to_admit(service, node) if node else []
             if admitting and (service.is_global or service.replicas):
                 problems.append(f"{service.name} cannot run on {restore.node}, which has its data")

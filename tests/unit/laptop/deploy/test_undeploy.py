@@ -112,7 +112,11 @@ def test_only_the_stacks_own_unused_volumes_are_removed_and_after_a_backup():
         "Warning: no last backup is made of shop_scratch.",
     ]
     assert "Remove stack shop, and the data in 4 volumes?" in cluster.said
-    assert cluster.said[-2:] == ["  nodeagent restore demo shop", "Stack shop is removed."]
+    assert cluster.said[-3:] == [
+        "  nodeagent restore demo shop",
+        "  nodeagent restore demo volume/shop_old",
+        "Stack shop is removed.",
+    ]
 
 
 def test_without_the_option_all_volumes_stay_and_are_listed():
