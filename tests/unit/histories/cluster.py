@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
+import urllib.parse
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
+from nodeagent.agent.features import jobs
 from nodeagent.agent.features.volume_backups import (
     awaited,
     blocking,
@@ -39,6 +42,18 @@ from tests.unit.branches import Killed
 from tests.unit.histories.swarm import Container, Engine, Swarm
 
 ROUND_S = 3.0
+JOBS_INTERVAL_S = 30.0  # at which a server runs the step `jobs`
+
+
+class _ClockThatCannotWait:
+    def __init__(self, clock) -> None:
+        self._clock = clock
+
+    def __getattr__(self, name):
+        return getattr(self._clock, name)
+
+    def wait(self, *_arguments):
+        raise Waits
 
 
 class Cluster:
@@ -51,7 +66,9 @@ class Cluster:
         self.repositories: dict[str, dict[str, Any]] = {}
         self.restic_version, self.is_storage_down = (0, 18), False
         self.changed: Callable[[], None] = lambda: None  # is called after each change of an agent
+        self.before_round: Callable[[], None] = lambda: None
         self.rows: dict[str, list[str]] = {}  # acknowledged, by the volume
+        self.jobs_due_at = 0.0
         self.paused = ""  # a node whose agent does nothing
         self.may_go_back = False  # a restore is meant to replace rows
         self.is_meddled_with = False  # by Docker's client, so that harm only has to be reported
@@ -71,6 +88,8 @@ class Cluster:
             swarm_services=self.swarm.list_services,
             swarm_service_tasks=self.swarm.list_tasks,
             swarm_update_service=self._update_service,
+            swarm_task_log=lambda *_: "",
+            query=self._query,
         )
         machine.clock.on_wait = lambda: None
         this: Any = self
@@ -80,6 +99,17 @@ class Cluster:
         if self.swarm.services.get(seen.name, {}).get("Version") == seen.data["Version"]:
             self.swarm.put(spec or seen.previous)
         return ""
+
+    def _query(self, path: str):
+        """Answer the two requests of the step `jobs`."""
+        if stack := re.match(r"/configs.*namespace=(\w+)", urllib.parse.unquote(path)):
+            return self.swarm.releases.of(stack[1])
+        assert path == "/services?status=true", path
+        names = [each.service for each in self.swarm.containers]
+        return [
+            {**each.data, "ServiceStatus": {"RunningTasks": names.count(each.name)}}
+            for each in self.swarm.list_services()
+        ]
 
     def _use_stand_ins(self, monkeypatch) -> None:
         exchange = directories.exchange
@@ -139,6 +169,7 @@ class Cluster:
     # -- The nodes
 
     def round(self) -> None:
+        self.before_round()
         now = max(machine.clock.t for machine in self.world.machines.values()) + ROUND_S
         for machine in self.world.machines.values():
             machine.clock.t = now
@@ -169,7 +200,12 @@ class Cluster:
             blocks = awaited.observe(spec, host)
             if awaited.diff(spec, blocks).changes:
                 blocking.update_blocks(host, engine, blocks.awaited)
-        clock = Mock(wraps=host.clock, wait=Mock(side_effect=Waits))
+        if spec.is_server and host.clock.now() >= self.jobs_due_at:
+            self.jobs_due_at = host.clock.now() + JOBS_INTERVAL_S
+            with contextlib.suppress(Killed):
+                for change in jobs.diff(spec, jobs.observe(spec, host)).changes:
+                    apply(change, host)
+        clock: Any = _ClockThatCannotWait(host.clock)
         with contextlib.suppress(Killed, Waits):
             VolumeJob(spec, replace(host, clock=clock), engine).run_due_tasks()
 

@@ -6,9 +6,11 @@ each wait and at its confirmation, and a seeded generator chooses who continues.
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import threading
+from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -23,25 +25,29 @@ from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecor
 from nodeagent.agent.operations.move import Move
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+from nodeagent.commands import deploy as deploy_command
+from nodeagent.commands.parser import make_parser
 from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.deploy import rollback
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.read.files import read_project
+from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import EngineFacts, NodeImages, NodeListings, SendResult
+from nodeagent.laptop.deploy.translate.stack import translate
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import ABSENT, Entry
-from nodeagent.machine.swarm.services import with_constraints
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.agent.operations.restore.moving_cluster import KEYS, NODES
 from tests.unit.branches import Killed
 from tests.unit.histories.cluster import Cluster
-from tests.unit.laptop.deploy.stacks import stack_of
 
-Files = dict[str, dict[str, Any]]  # the content of each Compose file, by the stack's name
+Files = dict[str, dict[str, Any]]  # the content of each Compose file, by its name without .yaml
 MAX_ROUNDS = 600  # of one group of commands
 
 
@@ -95,6 +101,28 @@ def _update_service(cluster: Cluster, name: str, options: list[str]) -> None:
     cluster.swarm.put(spec)
 
 
+class Witness:
+    """Is told what `deploy` and `rollback` do. This one ignores it."""
+
+    def began(self, operator: Operator) -> None:
+        """The command has been typed, for the first time or again."""
+
+    def looked(self, operator: Operator) -> None:
+        """It has listed the Swarm."""
+
+    def changed(self, operator: Operator) -> None:
+        """It has changed something in the Swarm."""
+
+    def stored(self, operator: Operator, number: int) -> None:
+        """It has stored a new release."""
+
+    def sent(self, operator: Operator, service: SwarmService) -> None:
+        """It has created or updated a service."""
+
+    def succeeded(self, operator: Operator) -> None:
+        """It has exited with 0."""
+
+
 @dataclass(eq=False)
 class Operator:
     """One command line. After a kill, it is typed again."""
@@ -104,10 +132,15 @@ class Operator:
     command: str
     is_killed_now: Callable[[], bool] = lambda: False
     is_repeated: bool = True
+    is_suspended_now: Callable[[], bool] = lambda: False
+    witness: Witness = field(default_factory=Witness)
+    arguments: Namespace = field(default_factory=Namespace)  # of `deploy` and `rollback`
     said: list[str] = field(default_factory=list)
     error: BaseException | None = None
     is_waiting: bool = False  # for time to pass
     is_asking: bool = False
+    is_suspended: bool = False
+    has_started: bool = False
     has_ended: bool = False
     _is_dead: bool = False
     _sessions: list[str] = field(default_factory=list)
@@ -119,9 +152,18 @@ class Operator:
         text = str(self.error) if self.error else "\n".join(self.said)
         return re.findall(r"^ +((?:nodeagent|docker) .*)$", text, re.MULTILINE)
 
+    @property
+    def has_lock(self) -> bool:
+        return any(session in self.cluster.world.sessions for session in self._sessions)
+
+    def lose_locks(self) -> None:
+        for session in self._sessions:
+            self.cluster.world.end_session(session)
+
     # -- Taking turns
 
     def start(self) -> None:
+        self.has_started = True
         threading.Thread(target=self._type_until_it_ends, daemon=True).start()
 
     def take_turn(self) -> None:
@@ -143,11 +185,9 @@ class Operator:
             except Killed:
                 print(f"  killed: {self.command}")
                 self._wait(0)  # its locks last for a while
-                for session in self._sessions:
-                    self.cluster.world.end_session(session)
-                # After its last line, a restore or a rollback that is typed again is a second one.
-                is_done = "To undo" in str(self.said) or re.search("Stack .* is up", str(self.said))
-                self.has_ended = bool(is_done) or not self.is_repeated
+                self.lose_locks()
+                # After its last line, a restore that is typed again is a second one.
+                self.has_ended = "To undo" in str(self.said) or not self.is_repeated
             except BaseException as error:  # noqa: BLE001  `play` raises it in the test's thread
                 self.error, self.has_ended = error, True
         self._handed_over.release()
@@ -155,6 +195,14 @@ class Operator:
     def _wait(self, _timeout_s: float) -> None:
         self.is_waiting = True
         self._hand_over()
+        self._may_be_suspended()
+
+    def _may_be_suspended(self) -> None:
+        """Only the laptop sleeps, so a script that it has sent to a server runs to its end."""
+        if not self._is_dead and self.is_suspended_now():
+            print(f"  suspended: {self.command}")
+            self.is_suspended = True
+            self._hand_over()
 
     def _confirm(self, _question: str) -> None:
         self.is_asking = True
@@ -186,19 +234,16 @@ class Operator:
         options = dict(pairwise(words))
         target: Any = _Target(self, host)
         own = (target, Directory(Path(directory), Mock()), host.clock, self._say)
-        typed = ["nodeagent", verb, directory, name, *words]
-        if verb == "deploy":
-            stack = stack_of(name.removesuffix(".yaml"), self.files[name.removesuffix(".yaml")])
-            timeout_s = int(options.get("--timeout", 600))
-            request = DeployRequest(stack, typed, "--prune" in words, timeout_s, Mock())
-            Deployment(request, *own).run(SwarmListing.read(host))
-        elif verb == "rollback":
+        if verb in ("deploy", "rollback"):
+            typed = [verb, directory, name, *words]
+            self.arguments = make_parser(typed).parse_args(typed)
+            self.witness.began(self)
             swarm = SwarmListing.read(host)
-            history = rollback.known_history(name, target.read_releases(name), swarm)
-            release = rollback.choose_release(history, None, own[1])
-            stack = rollback.specs_of(name, release, swarm)
-            request = DeployRequest(stack, typed, True, 600, Mock(), rollback_to=release)
-            Deployment(request, *own).run(swarm, self._confirm)
+            if verb == "deploy":
+                Deployment(self._deploy_request(), *own).run(swarm)
+            else:
+                Deployment(self._rollback_request(swarm, own[1]), *own).run(swarm, self._confirm)
+            self.witness.succeeded(self)
         elif verb == "undeploy":
             Undeployment(name, "--volumes" in words, *own).run(self._confirm)
         elif verb == "move":
@@ -218,6 +263,45 @@ class Operator:
             )
             spec = cluster.server.spec
             RestoreOperation(spec, host, Mock(), wanted, self._say, self._confirm).run()
+
+    def _deploy_request(self) -> DeployRequest:
+        given = self.arguments
+        stack = self._read_stack()
+        return DeployRequest(
+            stack,
+            deploy_command._as_typed(given),
+            given.prune,
+            given.timeout,
+            Mock(),
+            switching=deploy_command.switching_services(stack, given),
+        )
+
+    def _read_stack(self) -> StackSpecs:
+        """Each volume that a service mounts is defined, unless the file does that."""
+        [file] = self.arguments.files
+        content, path = self.files[file.stem], self.cluster.top / file
+        mounts = [mount for each in content["services"].values() for mount in each["volumes"]]
+        volumes = {mount["source"]: {} for mount in mounts} | content.get("volumes", {})
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps(content | {"volumes": volumes}))
+        project = read_project([path], {}, name=self.arguments.name or file.stem)
+        return translate(project.scaled(dict(self.arguments.scale)))
+
+    def _rollback_request(self, swarm: SwarmListing, directory: Directory) -> DeployRequest:
+        given, name = self.arguments, self.arguments.stack
+        history = rollback.known_history(name, self.cluster.swarm.releases.of(name), swarm)
+        release = rollback.choose_release(history, given.to, directory)
+        stack = rollback.specs_of(name, release, swarm)
+        command = ["nodeagent", "rollback", str(directory.path), name, "--to", str(release.number)]
+        return DeployRequest(
+            stack,
+            [*command, *deploy_command.switch_options(given)],
+            True,
+            given.timeout,
+            Mock(),
+            switching=deploy_command.switching_services(stack, given),
+            rollback_to=release,
+        )
 
     def _host(self):
         host = self.cluster.hosts[NODES[0]]
@@ -251,14 +335,21 @@ class _Target:
 
     def __init__(self, operator: Operator, host) -> None:
         self.cluster, self.host = operator.cluster, host
-        self.changed = operator._changed
+        self.operator, self.witness = operator, operator.witness
+
+    def changed(self) -> None:
+        self.witness.changed(self.operator)
+        self.operator._changed()
 
     def consul(self, *, is_patient):
         del is_patient
         return self.host.consul
 
     def read_swarm(self):
-        return SwarmListing.read(self.host), self.host.clock.now()
+        self.witness.looked(self.operator)
+        answer = SwarmListing.read(self.host), self.host.clock.now()
+        self.operator._may_be_suspended()
+        return answer
 
     def read_records(self, known):
         return replace(known, entries=self.host.consul.get(KEYS.prefix))
@@ -322,6 +413,7 @@ class _Target:
         for command in script.split(" && "):
             run_docker(self.cluster, command)
             self.changed()
+        self.operator._may_be_suspended()
 
     def run_docker(self, *words, node=None):
         if node:
@@ -331,18 +423,27 @@ class _Target:
         elif not self.cluster.swarm.releases.remove(words):
             run_docker(self.cluster, shlex.join(["docker", *words]))
         self.changed()
+        self.operator._may_be_suspended()
 
     def send(self, objects, services):
+        result = self._send(objects, services)
+        self.operator._may_be_suspended()
+        return result
+
+    def _send(self, objects, services):
         swarm = self.cluster.swarm
         for request in objects:
             if not swarm.releases.store([request]):
                 swarm.networks[request.name] = request.body | {"Id": request.name, "Scope": "swarm"}
+            elif request.path == "/configs/create":
+                self.witness.stored(self.operator, int(request.name.rpartition("-")[2]))
             self.changed()
         for count, request in enumerate(services, len(objects)):
             present = swarm.services.get(request.name, {"ID": "", "Spec": None})
             if present["ID"] != request.id or request.expected not in (None, present["Spec"]):
                 return SendResult(count, "something else has changed it")
             swarm.put(request.spec)
+            self.witness.sent(self.operator, swarm.service(request.name))
             self.changed()
         return SendResult(len(objects) + len(services), "")
 
@@ -350,13 +451,16 @@ class _Target:
 def play(cluster: Cluster, generator, operators: list[Operator]) -> None:
     """Let the commands run to their ends; raises what none of them would report as a message.
 
+    A command that is suspended stays so until it is played again.
     Somebody who is asked for confirmation may answer only after the other command has ended.
     """
     for operator in operators:
         print(f"$ {operator.command}")
-        operator.start()
+        operator.is_suspended = False
+        if not operator.has_started:
+            operator.start()
     is_slow_to_answer, rounds = generator.random() < 0.5, 0
-    while running := [each for each in operators if not each.has_ended]:
+    while running := [each for each in operators if not (each.has_ended or each.is_suspended)]:
         ready = [each for each in running if not each.is_waiting]
         if is_slow_to_answer and not all(each.is_asking for each in running):
             ready = [each for each in ready if not each.is_asking]
@@ -368,7 +472,7 @@ def play(cluster: Cluster, generator, operators: list[Operator]) -> None:
         cluster.round()
         for operator in running:
             operator.is_waiting = False
-    for operator in operators:
+    for operator in (each for each in operators if each.has_ended):
         print(f"  {operator.command}: {operator.error or 'done'}")
         if operator.error and not isinstance(operator.error, NodeagentError):
             raise operator.error

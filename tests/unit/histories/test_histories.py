@@ -357,10 +357,11 @@ class History:
 
     def rollback_of_a_failed_release(self) -> None:
         self.new_release()
+        good = self.cluster.swarm.releases.numbers("shop")[-1]
         self.services[self.database]["image"] = BROKEN_IMAGE
         [failed] = self.type(DEPLOY_SHOP)
         self.services[self.database]["image"] = IMAGE
-        assert failed.printed_commands == [ROLLBACK]
+        assert failed.printed_commands == [f"{ROLLBACK} --to {good}"]
         self.insist(failed)
 
     def rollback_to_a_removed_volume(self) -> None:
