@@ -231,7 +231,8 @@ def until_up(
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
     named = [each for each in swarm.services if each.name in names]
-    awaited = {each.id: each.name for each in named if not _has_had_its_run(swarm, each)}
+    began_at = min((each.at for each in restores), default=0.0)
+    awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, began_at)}
     left = wait_until_up(
         lambda: (SwarmListing.read(host), host.clock.now()),
         awaited,
@@ -246,8 +247,12 @@ def until_up(
         say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
-def _has_had_its_run(swarm: SwarmListing, service: SwarmService) -> bool:
-    return service.is_job or service.is_one_off or jobs.has_done_its_work(swarm, service)
+def _is_awaited(swarm: SwarmListing, service: SwarmService, began_at: float) -> bool:
+    """A service whose one run had failed before the restore began is not started again."""
+    if service.is_job or service.is_one_off or jobs.has_done_its_work(swarm, service):
+        return False
+    has_ended_earlier = all(task.updated_at < began_at for task in swarm.tasks_of(service))
+    return not (has_ended_earlier and jobs.is_left_alone(swarm, service))
 
 
 def say_if_stacks_are_down(host: Host, names: Collection[str], directory: str, say: Say) -> None:

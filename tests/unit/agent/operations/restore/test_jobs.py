@@ -13,6 +13,7 @@ from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.publish import looks_healthy
 from nodeagent.agent.features.volume_backups import restore_coordinator
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.operations.restore import waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.core import json_records
 from nodeagent.diagnose.baseline import capture
@@ -84,6 +85,12 @@ def test_a_service_that_its_hold_has_stopped_is_still_part_of_the_restore():
 def test_a_service_that_was_retired_with_its_hold_loses_the_hold():
     [sent] = updated_specs(retired(service(holds.constraint("web"), **ONCE)))
     assert (sent.is_retired, holds.is_held(sent)) == (True, False)
+
+
+@pytest.mark.parametrize(("age_s", "is_awaited"), [(600, False), (10, True)])
+def test_a_failed_run_fails_a_restore_only_if_it_is_later(age_s, is_awaited):
+    swarm = state_of(service(**ONCE), task("failed", age_s)).swarm
+    assert waiting._is_awaited(swarm, swarm.services[0], NOW - 60) == is_awaited
 
 
 def test_a_drain_does_not_move_a_running_job():
