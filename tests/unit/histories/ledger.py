@@ -16,6 +16,7 @@ from tests.unit.histories.operators import Files, Operator, Witness
 from tests.unit.histories.swarm import Container
 
 ONE_TIME = ("migrate", "seed")  # the job, and the service with `restart: "no"`
+STABLE_TICKS = 15
 Running = Counter[tuple[str, str]]  # containers, by their service's key and their VERSION
 
 
@@ -160,6 +161,8 @@ class Ledger(Witness):
 
     def see(self) -> None:
         """Note the current release as up if it has come up, whatever has become of its command."""
+        if any(each.age < STABLE_TICKS for each in self.cluster.swarm.containers):
+            return  # it may be about to crash
         file, running = self.current.file, self._running()
         has_run = all(
             [(_version(each), each.exit_code) for each in runs[-1:]] == [(file, 0)]

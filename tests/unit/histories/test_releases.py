@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent.operations.restore.waiting import ServicesNotUp
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.deploy import rollback
 from nodeagent.laptop.deploy.releases import UP, Content, History
@@ -310,15 +311,23 @@ class Shop:
             self.must(self._move_command())
 
     def move_after_a_killed_deployment(self) -> None:
-        if self.has_data:
-            self.good_release()
-            self.interrupt(
-                self.new_file(self.random.choice(["", "job fails", "seed fails"])), "kill"
-            )
-            self.cluster.rounds(self.random.choice([0, 2, 10]))
-            is_running = any(each.service == "shop_seed" for each in self.cluster.swarm.containers)
-            self.ledger.is_seed_moved = is_running or "seed" in self.ledger.due
-            self.insist(self.type(self._move_command()))
+        if not self.has_data:
+            return
+        self.good_release()
+        fault = self.random.choice(["", "job fails", "seed fails"])
+        self.interrupt(self.new_file(fault), "kill")
+        self.cluster.rounds(self.random.choice([0, 2, 10]))
+        is_running = any(each.service == "shop_seed" for each in self.cluster.swarm.containers)
+        is_unfinished = self.ledger.is_seed_moved = is_running or "seed" in self.ledger.due
+        move = self.type(self._move_command())
+        if "run this again when that has ended" in str(move.error):
+            self.settle()
+            move, is_unfinished = self.type(move.command), False
+        if move.error and fault == "seed fails" and is_unfinished:
+            assert isinstance(move.error, ServicesNotUp)  # it has failed during the move
+        else:
+            assert move.error is None
+            assert self.cluster.node_of("shop_uploads") == move.command.split()[-1]
 
     def _move_command(self) -> str:
         others = [each for each in NODES if each != self.cluster.node_of("shop_uploads")]
