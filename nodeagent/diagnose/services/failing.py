@@ -71,6 +71,7 @@ SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
 LONG_DELAY_S = 60.0  # with this restart delay or more, one failure keeps a service down
 JOB_LOG_LINES = 5
+_DEPLOY_AGAIN = "the next `nodeagent deploy` of its stack runs it again"
 _ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that these need
 
 
@@ -117,7 +118,7 @@ def _explain_service(state: SwarmSnapshot, service: SwarmService) -> list[Servic
         for each in failures
     ]
     if service.is_job and jobs.has_ended(state.swarm, service):
-        failures = list(map(_without_updates, failures))
+        failures = [_without_updates(service, each) for each in failures]
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
 
 
@@ -129,7 +130,7 @@ def _explain_failed_run(service: SwarmService, result: JobResult) -> ServiceFail
         kind="job-failed",
         cause=f"its last run{place} has failed: {safe_line(result.error)}",
         nodes=result.nodes,
-        evidence=("the next `nodeagent deploy` of its stack runs it again",),
+        evidence=(_DEPLOY_AGAIN,),
     )
     return ServiceFailure(
         service=service.name,
@@ -140,11 +141,14 @@ def _explain_failed_run(service: SwarmService, result: JobResult) -> ServiceFail
     )
 
 
-def _without_updates(failure: ServiceFailure) -> ServiceFailure:
+def _without_updates(service: SwarmService, failure: ServiceFailure) -> ServiceFailure:
     """An update would run it again, and only its owner knows whether it may run twice."""
     why = failure.explanation
     updates = [f"this runs it again: {fix.command}" for fix in why.fix if fix.updates_service]
     repairs = tuple(fix for fix in why.fix if not fix.updates_service)
+    if not service.is_swarm_job:  # it is about to be retired, which removes its containers
+        updates = [_DEPLOY_AGAIN]
+        why = replace(why, look=tuple(each for each in why.look if "docker ps" not in each))
     explanation = replace(why, fix=repairs, evidence=(*why.evidence, *updates))
     return replace(failure, explanation=explanation)
 
@@ -327,6 +331,8 @@ def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> Servic
     """
     explanation = failure.explanation
     command = update_command(service.name, "--force")
+    if service.is_job and not service.is_swarm_job:
+        return replace(failure, severity="warn")
     if service.is_job:
         advice = f"this runs the whole job again: {command}"
         failure = replace(failure, severity="warn")

@@ -189,10 +189,14 @@ def test_nothing_else_raises_an_alarm(objects):
     assert not tasks.is_suspect(listed) or looks_healthy(state, listed)
 
 
-def test_no_fix_runs_a_job_again():
-    [failure] = judge(labelled(JOB_LABEL), task("shutdown"))
-    assert not failure.explanation.fix
-    assert "this runs it again: docker service update" in failure.explanation.evidence[-1]
+@pytest.mark.parametrize("state", ["shutdown", "failed"])
+def test_no_fix_runs_a_job_again_and_no_advice_needs_its_tasks(state):
+    status = {"State": state, "Message": "started", "Err": "task: non-zero exit (3)"}
+    [failure] = judge(labelled(JOB_LABEL), task(state, Status=status))
+    why = failure.explanation
+    assert not why.fix
+    assert why.evidence[-1] == "the next `nodeagent deploy` of its stack runs it again"
+    assert not [each for each in (*why.evidence, *why.look) if "docker " in each]
 
 
 @pytest.mark.parametrize("entry", [labelled(JOB_LABEL), service(**ONCE), service(mode=SWARM_JOB)])
