@@ -19,6 +19,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.records.backup_records import MissingVolume
+from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.volume_records import (
     LOCATION_PREFIX,
     RepositoryRecord,
@@ -203,7 +204,8 @@ def last_repositories(
             if is_live_copy and mounts(service, volume.name) and not is_of_others:
                 taken_at[repository.name] = max(taken_at.get(repository.name, 0), volume.taken_at)
     last_first = sorted(taken_at, key=lambda name: -taken_at[name])
-    if service.is_replicated and service.replicas == 1:
+    last_run = JobResult.of(service)  # a retired service has no replicas
+    if service.is_replicated and (last_run.wanted if last_run else service.replicas) == 1:
         return last_first[:1]
     return [name for name in last_first if name in of_nodes] or last_first[:1]
 

@@ -234,10 +234,12 @@ def services_with_data(swarm: SwarmListing, locations: Locations, node_id: str) 
     """
     names = []
     for service in swarm.services:
-        if service.is_job or not backed_up_mounts(service):
+        if not backed_up_mounts(service):
             continue
         if location := locations.location_of_service(service):
             names += [service.name] if location.swarm_id == node_id else []
+            continue
+        if service.is_job:  # its volumes may have moved since it ran
             continue
         tasks = [task for task in swarm.tasks if task.service_id == service.id and task.node_id]
         earlier = [task for task in tasks if task.has_run or not is_held(service)]

@@ -25,8 +25,14 @@ from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import JOB_LABEL, ONE_OFF_LABEL, SwarmService
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.backup_volumes import last_repositories
 from nodeagent.shared.records.job_records import JobLog, JobResult
-from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import (
+    RepositoryRecord,
+    VolumeRestore,
+    VolumeState,
+    WantedVolume,
+)
 from nodeagent.shared.service_state import states_of
 from tests.unit.agent.operations.restore.history import KEYS
 from tests.unit.diagnose.services.test_failing import NOW, judge, service, state_of, task
@@ -47,6 +53,20 @@ def labelled(label, **keys):
 def retired(entry, error="", logs=()):
     result = JobResult(error, wanted=1, nodes=("worker",), logs=logs)
     return {**entry, "Spec": jobs.spec_with_result(SwarmService(entry), result)}
+
+
+def test_a_retired_job_does_not_bring_back_the_copy_from_before_a_move():
+    mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
+    entry = labelled(JOB_LABEL)
+    entry["Spec"]["TaskTemplate"]["ContainerSpec"] = {"Image": "job", "Mounts": mounts}
+    repositories = [
+        RepositoryRecord(
+            name, name[:3], volumes=(VolumeState("data", (), found_at=0, taken_at=at),)
+        )
+        for name, at in (("old-1", NOW - 60), ("new-1", NOW))
+    ]
+    job = SwarmService(retired(entry))
+    assert last_repositories(job, repositories, ["old-1", "new-1"]) == ["new-1"]
 
 
 # -- Holds
