@@ -62,7 +62,8 @@ def run_exec(arguments: argparse.Namespace) -> int:
             arguments.command,
             has_terminal=_has_terminal(),
         )
-    task = sessions.choose_task(cluster, arguments.service, arguments.node)
+    advice = "To run the command in a new container of the service, add --new."
+    task = sessions.choose_task(cluster, arguments.service, arguments.node, advice)
     return sessions.run_in_task(cluster, task, arguments.command, has_terminal=_has_terminal())
 
 

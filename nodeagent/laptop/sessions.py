@@ -87,7 +87,9 @@ def run_in_task(
 # -- Choosing a task
 
 
-def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> ChosenTask:
+def choose_task(
+    cluster: RemoteCluster, word: str, node_name: str | None, if_none_runs: str = ""
+) -> ChosenTask:
     """Return the specified task, or the service's first running task on a reachable machine.
 
     Raises UsageError if `word` matches no service or several, and RefusedError if no matching task
@@ -120,9 +122,7 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     reason = "; ".join(problems) or "none runs"
     diagnose = cluster.directory.command("diagnose", service.name)
     message = one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
-    if not problems:
-        message += "\nTo run the command in a new container of the service, add --new."
-    raise RefusedError(message)
+    raise RefusedError(f"{message}\n{if_none_runs}" if if_none_runs and not problems else message)
 
 
 def find_service(name: str, services: Sequence[SwarmService]) -> SwarmService | None:
