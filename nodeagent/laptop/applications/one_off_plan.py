@@ -112,7 +112,7 @@ class OneOffPlanner:
                     raise self._conflict_error(other, volume.name, node)
             if volume.planned_writers and not is_concurrent(self.service):
                 stopping += [task for task in volume.stopping if task.node_id == node.id]
-        partners.update(set(_partners_of(self.service)) - {self.service.name, ""})
+        partners.update(set(writers.partners_of(self.service)) - {self.service.name, ""})
         return OneOffPlan(
             make_spec(partners=partners), [*stopping, *self._own_stopping_tasks(node)]
         )
@@ -213,7 +213,7 @@ class OneOffPlanner:
     def _is_partner(self, other: ServiceWriter) -> bool:
         """Whether the service itself may write beside this one. `_refuse_own_tasks` comes first."""
         origin = self._origin(other.service)
-        if origin.name == self.service.name or origin.name in _partners_of(self.service):
+        if origin.name == self.service.name or origin.name in writers.partners_of(self.service):
             return True
         # Docker's client sets no label, so ask whether the two would be reported.
         pair = [replace(other, service=self.service), replace(other, service=origin)]
@@ -271,7 +271,3 @@ def _obstacle_in(offer: NodeOffer | str) -> str:
     if isinstance(offer, str):
         return offer
     return "" if offer.files else "it lacks the programs flock and ldd"
-
-
-def _partners_of(service: SwarmService) -> list[str]:
-    return str(service.labels.get(writers.PARTNERS_LABEL, "")).split(",")

@@ -16,6 +16,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared.backups.backup_volumes import is_source_of
+from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import keys_of, records_below
 from nodeagent.shared.records.volume_records import RepositoryRecord
@@ -116,9 +117,10 @@ def read_overview(cluster: RemoteCluster, word: str | None) -> Overview:
 def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> ServiceRow:
     tasks = swarm.tasks_of(service)
     running = list(filter(swarm.is_running, tasks))
-    completed = [task for task in tasks if service.is_job and task.state == "complete"]
+    is_job = service.is_job or has_done_its_work(swarm, service)  # as it is once it is retired
+    completed = [task for task in tasks if is_job and task.state == "complete"]
     state: str
-    if service.is_job:
+    if is_job:
         state, reason = job_result(service, tasks)
     else:
         judged = state_of(swarm, service, ages)
@@ -129,7 +131,7 @@ def _service_row(swarm: SwarmListing, service: SwarmService, ages: Ages) -> Serv
     row = ServiceRow(
         name=service.name,
         stack=service.stack,
-        is_job=service.is_job,
+        is_job=is_job,
         state=state,
         reason=reason,
         running=len(running),

@@ -27,7 +27,7 @@ from nodeagent.shared.volumes import pins, problems
 from nodeagent.shared.volumes.judge import StackChange, VolumeFacts, judge_volumes
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import is_concurrent, tasks_per_node, writes_to
-from nodeagent.shared.volumes.writers import Conflict, ServiceWriter
+from nodeagent.shared.volumes.writers import Conflict, ServiceWriter, partners_of
 
 
 @frozen_dataclass
@@ -207,6 +207,8 @@ class VolumePlanner:
             if volume.name in written:  # even if it is scaled to 0 for now
                 partners.update(writer.service.name for writer in volume.planned_writers)
                 partners.update(self._writers[volume.name])
+        if partners and (present := self.locations.swarm.by_name.get(service.name)):
+            partners.update(set(partners_of(present)).intersection(self.inactive))
         has_limit = bool(self._placement.pinned[service.name]) and pins.lacks_limit(service)
         return Additions(self._missing_pins(service), has_limit, sorted(partners))
 

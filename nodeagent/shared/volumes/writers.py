@@ -232,7 +232,7 @@ def _are_of_one_file(newer: ServiceWriter, older: Writer) -> bool:
         return False
     first, second = older.service, newer.service
     if PARTNERS_LABEL in first.labels or PARTNERS_LABEL in second.labels:
-        return first.name in _partners(second) or second.name in _partners(first)
+        return first.name in partners_of(second) or second.name in partners_of(first)
     is_copy = sorted(first.template.environment) == sorted(second.template.environment)
     margin_s = _SAME_DEPLOYMENT_OF_COPIES_S if is_copy else _SAME_DEPLOYMENT_S
     is_left_over = second.created_at - first.updated_at > margin_s
@@ -244,7 +244,7 @@ def is_same_stack(writer: ServiceWriter, other: Writer) -> bool:
     return isinstance(other, ServiceWriter) and bool(stack) and other.service.stack == stack
 
 
-def _partners(service: SwarmService) -> list[str]:
+def partners_of(service: SwarmService) -> list[str]:
     return str(service.labels.get(PARTNERS_LABEL, "")).split(",")
 
 

@@ -64,6 +64,19 @@ def test_the_digest_the_variables_and_the_secret_return_and_no_job_runs(shop):
     assert "Jobs are not run again, and not undone: shop_migrate." in str(shop.said)
 
 
+def test_a_service_that_shares_a_volume_with_a_job_stays_unchanged(shop):
+    for tag in (1, 2):
+        shop.deploy(f"""
+            services:
+              web: {{image: 'shop:{tag}'}}
+              db: {{image: 'db:1', volumes: ['out:/out']}}
+              export: {{image: 'once', volumes: ['out:/out'], deploy: {{mode: replicated-job}}}}
+            volumes: {{out: }}
+        """)
+    shop.roll_back()
+    assert shop.changes == [["shop_web"]]
+
+
 def test_previous_is_the_last_other_release_that_was_up(shop):
     shop.release(1, 2, 2, "broken")
     assert [each.result for each in shop.history.releases] == ["up", "up", "failed"]
