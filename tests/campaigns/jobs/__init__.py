@@ -1,0 +1,1 @@
+"""A job runs once for each deployment, and `rollback` goes back."""
