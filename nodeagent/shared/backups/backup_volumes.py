@@ -205,7 +205,7 @@ def last_repositories(
                 taken_at[repository.name] = max(taken_at.get(repository.name, 0), volume.taken_at)
     last_first = sorted(taken_at, key=lambda name: -taken_at[name])
     last_run = JobResult.of(service)  # a retired service has no replicas
-    if service.is_replicated and (last_run.wanted if last_run else service.replicas) == 1:
+    if (last_run.wanted if last_run else service.replicas) == 1:
         return last_first[:1]
     return [name for name in last_first if name in of_nodes] or last_first[:1]
 
