@@ -444,7 +444,7 @@ class Grant:
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
     # The identities of the volumes that were deleted by mistake, whose backups must not expire.
     deleted: Mapping[str, str] = field(default_factory=dict)
-    # The retired services of each volume on the node, because no container shows them.
+    # The volumes on the node that no container shows, each with its retired services.
     of_retired: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 

@@ -60,10 +60,10 @@ def select(
             service = container.as_service(labels[container.service], volumes)
             for mount in backed_up_mounts(service, shared):
                 services_by_name.setdefault(mount.source, set()).add(container.service)
-    for name, retired in (of_retired or {}).items():
-        if is_bind(name) or name in volumes:
-            services_by_name.setdefault(name, set()).update(retired)
     states = {state.name: state for state in known}
+    for name, retired in (of_retired or {}).items():
+        if (is_bind(name) or name in volumes) and (retired or name not in states):
+            services_by_name.setdefault(name, set()).update(retired)
     for name, state in states.items():
         is_gone = not is_bind(name) and name not in volumes
         if is_gone or name in mounted:

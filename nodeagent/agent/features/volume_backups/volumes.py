@@ -229,8 +229,16 @@ def _strays_by_node(locations: Locations) -> dict[str, list[str]]:
 
 
 def _volumes_of_retired(node: str, locations: Locations) -> dict[str, tuple[str, ...]]:
-    """Return the retired services by their volumes on a node, where they have no container left."""
-    found: dict[str, tuple[str, ...]] = {}
+    """Return the retired services by their volumes on a node, where they have no container left.
+
+    A volume whose service was removed before its first backup is listed without any.
+    """
+    unused = [name for name in locations.volumes if name not in locations.mounted_by]
+    found: dict[str, tuple[str, ...]] = {
+        name: ()
+        for name in unused
+        if not name.startswith("/") and [each.name for each in locations.nodes_of(name)] == [node]
+    }
     retired = [each for each in locations.swarm.services if each.is_retired]
     for service in sorted(retired, key=lambda each: each.name):
         for name in dict.fromkeys(mount.data_name for mount in backed_up_mounts(service)):

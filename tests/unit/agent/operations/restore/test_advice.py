@@ -84,3 +84,11 @@ def test_the_volume_of_a_retired_job_is_backed_up_without_a_container():
     present = {"reports": Volume({"Name": "reports"})}
     [state] = local_volumes.select((), (), present, {}, NOTHING_SHARED, 1, (), granted)
     assert (state.name, state.services, state.is_active) == ("reports", ("report",), True)
+
+
+def test_a_volume_whose_service_was_removed_before_its_first_backup_is_backed_up():
+    home = SwarmNode("a", "a", "worker", "ready", labels={location_label("old"): "true"})
+    granted = volumes._volumes_of_retired("a", Locations(SwarmListing([], (), [home]), KEYS, {}))
+    present = {"old": Volume({"Name": "old"})}
+    [state] = local_volumes.select((), (), present, {}, NOTHING_SHARED, 1, (), granted)
+    assert (state.name, state.is_active) == ("old", True)
