@@ -182,13 +182,16 @@ def test_deploy_does_not_start_the_service_beside_the_command(shop):
 
 
 def test_the_new_container_gets_no_traffic(shop):
-    look_up = "nodeagent exec demo db -- nslookup web. 127.0.0.11"
-    before = shop.laptop.type(look_up)
-    assert " 10." in before
+    def addresses():
+        said = shop.laptop.must("nodeagent exec demo db -- nslookup web. 127.0.0.11")
+        return {word for word in said.split() if word.startswith("10.")}
+
+    before = addresses()
     command = Background.start(shop.laptop, "traffic", LONG_COMMAND)
     command.wait_for("started")
-    assert shop.laptop.type(look_up) == before
+    during = addresses()
     command.interrupt()
+    assert (len(before), during) == (1, before)
 
 
 @pytest.mark.parametrize("signal", ["KILL", "STOP"])  # a stopped process is as silent as a lost one
