@@ -117,7 +117,7 @@ def test_a_job_that_fails_after_deploy_was_killed_is_not_repeated(shop):
     counting.wait_ended(shop.owner, *NAMES)
     counting.elect(shop.owner)
     shop.assert_counts()
-    assert counting.ps(shop.owner)["migrate"]["state"] == "failed"
+    shop.assert_results("failed")
     assert counting.running_release(shop.owner) == 1
 
 
