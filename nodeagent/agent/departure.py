@@ -17,6 +17,7 @@ from dataclasses import field, replace
 from typing import Any
 
 from nodeagent.agent.classic import classic_swarm, port
+from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
@@ -89,6 +90,7 @@ class DepartureState:
     swarm: SwarmInfo | None = None  # None: the Engine does not answer
     nodes: tuple[SwarmNode, ...] | None = None  # None: not a manager, or no quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
+    has_last_copy: bool = False  # of the state of the cluster's Swarm
     has_tasks: bool = False  # according to its own Engine
     local_data: Sequence[LocalData] = ()  # on a worker, as a server has last published it
     # The steps of a classic Swarm, each with its observed state.
@@ -155,6 +157,7 @@ def observe(spec: NodeSpec, host: Host) -> DepartureState:
     if state.swarm is None:
         return state
     if _is_clusters_swarm(spec, host, state, state.swarm):
+        state = replace(state, has_last_copy=swarm_copies.is_last_copy(host))
         return _with_tasks(spec, host, _with_local_data(spec, host, state))
     return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # it stays in the owner's Swarm
 

@@ -7,12 +7,13 @@ leave the Swarm. It leaves Consul last, because it communicates with the servers
 Tasks move without downtime if a server can arrange that (`agent/features/drain/`). In any case, a
 worker asks the servers to drain it, and they confirm when no task is left on it. A server drains
 itself and leaves the managers' quorum. `--without-quorum` is for a cluster that no longer responds,
-or that would lose its quorum without this node.
+or that would lose its quorum without this node. Only `--drop-swarm` lets the last manager leave.
 """
 
 from __future__ import annotations
 
 import functools
+import shlex
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
@@ -29,6 +30,7 @@ from nodeagent.agent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
+from nodeagent.agent.converge.swarm_copies import LAST_COPY
 from nodeagent.agent.departure import (
     AWAITED_DEMOTION,
     CLUSTER_FILES,
@@ -75,17 +77,21 @@ def diff(
     *,
     without_quorum: bool = False,
     is_forced: bool = False,
+    drops_swarm: bool = False,
     attempt: str = "1",
 ) -> Plan:
     """Leave the cluster: the Swarm first, then Consul, and this node's record last.
 
     With `is_forced`, services may start elsewhere without the data that they have here.
+    With `drops_swarm`, the Swarm may end with this node.
     `attempt` is a number that distinguishes this run from earlier ones.
     """
     if state.identity is None:
         return done(
             f"this node is in no cluster; its Engine keeps running, and {paths.SECRETS} stays"
         )
+    if state.has_last_copy and not drops_swarm:
+        return _block_on_last_copy(spec)
     is_asking_servers = bool(state.machine) and not without_quorum  # they know its data best
     if is_forced or is_asking_servers:
         state = replace(state, local_data=())
@@ -93,7 +99,7 @@ def diff(
         _prepare(spec, state, without_quorum=without_quorum)
         or (None if without_quorum else _move_tasks(spec, state, attempt, is_forced=is_forced))
         or _stop_agent(state)
-        or _leave_swarm(spec, state, without_quorum=without_quorum)
+        or _leave_swarm(spec, state, without_quorum=without_quorum, drops_swarm=drops_swarm)
         or _undo_classic_swarm(spec, state)
         or _report_departure(spec, state)
         or leave_consul(state)
@@ -109,6 +115,15 @@ def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> 
     if plan or without_quorum:
         return plan
     return start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
+
+
+def _block_on_last_copy(spec: NodeSpec) -> Plan:
+    uninstall = shlex.join(["nodeagent", "uninstall", spec.cluster])
+    return block(
+        f"{LAST_COPY}, so its services and secrets would be lost",
+        fix=f"first start or add another server; to remove the whole cluster, on your computer: "
+        f"{uninstall}; to delete the Swarm here: {_LEAVE_ANYWAY} --drop-swarm",
+    )
 
 
 def _block_on(objection: Objection) -> Plan:
@@ -163,7 +178,9 @@ def _stop_agent(state: DepartureState) -> Plan | None:
     return change(DisableUnit(paths.AGENT_UNIT))
 
 
-def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+def _leave_swarm(
+    spec: NodeSpec, state: DepartureState, *, without_quorum: bool, drops_swarm: bool
+) -> Plan | None:
     """Drain and demote this node, and leave the Swarm; None once the Engine has left."""
     if state.swarm is None:
         if without_quorum:
@@ -171,13 +188,16 @@ def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool)
         return wait("docker.service to answer on its socket")
     if state.swarm.state == "inactive":
         return None
+    if state.has_last_copy and drops_swarm:
+        return change(replace(_LEAVE_SWARM, may_end_swarm=True))
     if state.swarm.is_manager:
         return _leave_swarm_as_manager(spec, state, without_quorum=without_quorum)
     record = _read_leaving_record(spec, state)
     if record.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
         return change(_LEAVE_SWARM)
     if state.entries is None:
-        drain = f"docker node update --availability drain {state.node}"
+        node = shlex.quote(state.swarm.node_id or state.node)  # a former entry may have its name
+        drain = f"docker node update --availability drain {node}"
         return block(
             "the servers no longer know this node's token, so it cannot ask them for anything",
             fix=f"on a server: {drain}; then here: {_LEAVE_ANYWAY}",
@@ -285,9 +305,15 @@ def _write_leaving_record(record: LeavingRecord, phase: str, reason: str) -> Pla
     return change(UpdateRecord(record.key, text, record.index, reason))
 
 
-def leave_step(*, without_quorum: bool, is_forced: bool = False, attempt: str = "1") -> AnyStep:
+def leave_step(
+    *, without_quorum: bool, is_forced: bool = False, drops_swarm: bool = False, attempt: str = "1"
+) -> AnyStep:
     """Return the one step of `nodeagent leave`."""
     leave_cluster = functools.partial(
-        diff, without_quorum=without_quorum, is_forced=is_forced, attempt=attempt
+        diff,
+        without_quorum=without_quorum,
+        is_forced=is_forced,
+        drops_swarm=drops_swarm,
+        attempt=attempt,
     )
     return Step("leave", requires=(), observe=observe, diff=leave_cluster)

@@ -316,15 +316,15 @@ def run_recovery_task(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.steps import node_spec
     from nodeagent.core import json_records
     from nodeagent.machine.local_host import local_host
-    from nodeagent.shared.records.recovery_records import RecoveryTask
+    from nodeagent.shared.records.recovery_records import SURVEYS, RecoveryTask
 
     task = json_records.parse(RecoveryTask, arguments.task)
     if task is None:
         raise UsageError("this release does not know that task: upgrade it")
     host = local_host()
     spec = node_spec.load(host)
-    if task.action in ("survey", "survey-consul"):
-        survey = recovery_tasks.survey(spec, host, with_swarm=task.action == "survey")
+    if task.action in SURVEYS:
+        survey = recovery_tasks.survey(spec, host, task.action)
         print(json_records.dump(survey))
     else:
         recovery_tasks.carry_out(spec, host, task, partial(print, flush=True), apply_change)

@@ -45,6 +45,11 @@ def add_to(commands: Any) -> None:
         action="store_true",
         help="leave even if a service has data on this node, or a replacement task does not start",
     )
+    parser.add_argument(
+        "--drop-swarm",
+        action="store_true",
+        help="leave even as the last manager, which deletes the Swarm's services and secrets",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -63,6 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
     step = leave.leave_step(
         without_quorum=arguments.without_quorum,
         is_forced=arguments.force,
+        drops_swarm=arguments.drop_swarm,
         attempt=attempt,
     )
     require_spec_file(arguments)

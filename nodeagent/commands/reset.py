@@ -22,8 +22,8 @@ def add_to(commands: Any) -> None:
         "--force",
         action="store_true",
         help=(
-            "continue even if this node has not left its cluster, and also delete the copies "
-            "that `recover` made"
+            "continue even if this node has not left its cluster or is the Swarm's last manager, "
+            "and also delete the copies that `recover` made"
         ),
     )
     parser.add_argument(

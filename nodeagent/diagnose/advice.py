@@ -14,6 +14,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose.collect import CLOCK
 from nodeagent.diagnose.engine.data_root import UNRESTARTED
 from nodeagent.diagnose.engine.facts import OPTIONS_FILE, options_in, running_options
+from nodeagent.diagnose.steps import STEP_LAYERS, all_steps, step_advice
 from nodeagent.shared.findings import Facts, Verdict
 from nodeagent.shared.fixes import Fix, safe
 
@@ -36,6 +37,30 @@ def move_away_command(facts: Facts, path: object) -> Fix:
     clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
     return safe(f"mv -nT {path} {path}.{seconds}")
+
+
+def with_fixes_of_blocked_steps(verdict: Verdict, facts: Facts) -> Verdict:
+    """Give a finding without a fix the fix that `status` shows for the step which it explains.
+
+    A fault in another layer than the step's only quotes that fix, which may not suit this cause.
+    """
+    reasons = {each.reason for each in verdict.results if each.check.id == "ag.status"}
+    blocked = [step for step in all_steps(facts) if step["state"] == "blocked" and step["fix"]]
+    results = []
+    for result in verdict.results:
+        finding = result.finding
+        if finding is None or finding.fix or not result.is_fault or result.check.id not in reasons:
+            results.append(result)
+            continue
+        for step in blocked:
+            fix = step_advice(step).fix
+            if STEP_LAYERS.get(step["name"]) == result.check.layer:
+                finding = replace(finding, fix=(*finding.fix, *fix))
+            elif fix:
+                quoted = f"nodeagent status, step {step['name']}: {step['sentence']}; {step['fix']}"
+                finding = replace(finding, evidence=(*finding.evidence, quoted))
+        results.append(replace(result, finding=finding))
+    return replace(verdict, results=tuple(results))
 
 
 def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Facts) -> Verdict:

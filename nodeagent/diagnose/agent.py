@@ -247,6 +247,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
 
 MAX_LINE_LENGTH = 200  # characters, of evidence that quotes a step or a log
 MAX_STUCK_S = 120.0  # how long the agent may wait for the same thing
+STEPS_WITHOUT_CHECK = ("labels", "restart", "updates")  # no other check reports their notices
 
 
 def _check_paused(facts: Facts) -> Iterator[Finding]:
@@ -277,9 +278,21 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
     transient, so they are reported only when the agent's last status shows that they have
     persisted.
 
+    A finished step's notice is a note, unless another check reports it.
+
     This check comes late in the order. An agent that waits is nearly always the consequence of a
     fault that an earlier check has found, so it reports only what nothing else explains.
     """
+    yield from _check_progress(facts)
+    for step in all_steps(facts):
+        is_unreported = (
+            step["name"] in STEPS_WITHOUT_CHECK and step.get("code") not in POSTPONED_CODES
+        )
+        if is_unreported and step.get("notice"):
+            yield note(cause=step["notice"], evidence=(f"nodeagent status, step {step['name']}",))
+
+
+def _check_progress(facts: Facts) -> Iterator[Finding]:
     steps = _unfinished_steps(facts)
     for step in steps:
         if step["state"] == "blocked":

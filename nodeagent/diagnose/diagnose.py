@@ -14,7 +14,11 @@ from pathlib import Path
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import Redactor
-from nodeagent.diagnose.advice import ENGINE_CONFIG_CHECKS, protect_running_engine
+from nodeagent.diagnose.advice import (
+    ENGINE_CONFIG_CHECKS,
+    protect_running_engine,
+    with_fixes_of_blocked_steps,
+)
 from nodeagent.diagnose.baseline.baseline import CHANGES, needs_changes, with_changes
 from nodeagent.diagnose.checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import NO_ANSWER, SPEC, Context, collect
@@ -85,6 +89,7 @@ def diagnose(facts: Facts, *, only: Iterable[str] = ()) -> Verdict:
     muted = spec.get("muted", ())
     verdict = judge(CHECKS, facts, only=only, muted=muted)
     verdict = with_changes(verdict, facts)
+    verdict = with_fixes_of_blocked_steps(verdict, facts)
     config_verdict = judge(CHECKS, facts, only=(ENGINE_CONFIG_CHECKS,))
     return protect_running_engine(verdict, config_verdict, facts)
 

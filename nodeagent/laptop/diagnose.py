@@ -36,6 +36,7 @@ from nodeagent.laptop.status import (
 )
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.findings import (
+    ADDRESS_CHECKS,
     DATA_CHECK,
     LAYERS,
     SCHEMA_VERSION,
@@ -659,10 +660,13 @@ def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterStatus
 
 
 def _rank(finding: ClusterFinding) -> tuple[int, bool, int]:
-    """Sort faults of the data first; then failures, first those that other nodes notice."""
+    """Sort data faults first, then a server's address, then failures that other nodes notice."""
     severity = 0 if finding.is_cause_of_failure else _SEVERITY_RANKS[finding.status]
-    if (finding.check.id, finding.status) == (DATA_CHECK, "fail") and finding.is_from_server:
-        severity = -1
+    if finding.status == "fail" and finding.is_from_server:
+        if finding.check.id == DATA_CHECK:
+            severity = -2
+        elif finding.check.id in ADDRESS_CHECKS:
+            severity = -1
     return severity, not finding.effects, finding.layer_rank
 
 

@@ -306,6 +306,9 @@ class HostNetwork(Protocol):
     def can_connect(self, endpoint: str) -> bool:
         """Whether a TCP connection to `endpoint` (`ip:port`) can be made now."""
 
+    def managed_swarm(self, endpoint: str) -> str:
+        """Return the id of the Swarm whose manager answers at `endpoint`; "" if none does."""
+
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
         """Send each address a port knock with each key. It never raises, and is thread-safe."""
 

@@ -37,6 +37,8 @@ LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "age
 
 #: A failure of this check comes before all others, because data is lost while it lasts.
 DATA_CHECK = "swarm.locations"
+#: A server's failure of these comes next: its address has changed, which all other nodes notice.
+ADDRESS_CHECKS = ("host.net.address", "swarm.address")
 
 CheckPatterns = tuple[str, ...]  # each is a check's id, a layer, or a glob such as `consul.*`
 

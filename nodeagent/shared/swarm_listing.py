@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
 
@@ -25,6 +26,13 @@ class SwarmListing:
     tasks: Sequence[SwarmTask]
     nodes: Sequence[SwarmNode]
     networks: Sequence[JsonObject] = ()  # `read` leaves them out
+
+    def __post_init__(self) -> None:
+        """Mark the nodes that share a name, as a rebuilt machine does with its former entry."""
+        counts = Counter(node.name for node in self.nodes)
+        if len(counts) < len(self.nodes):
+            marked = [replace(node, has_namesake=counts[node.name] > 1) for node in self.nodes]
+            object.__setattr__(self, "nodes", marked)
 
     @classmethod
     def read(cls, host: Host) -> SwarmListing:

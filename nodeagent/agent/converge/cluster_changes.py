@@ -20,6 +20,7 @@ from typing import ClassVar
 
 from nodeagent.agent.converge.changes import renew_lock_session, try_until_success
 from nodeagent.agent.converge.retirement import retire_jobs_on
+from nodeagent.agent.converge.swarm_copies import refuse_last_copy
 from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -473,15 +474,18 @@ class RemoveSwarmNode:
 
 @frozen_dataclass
 class LeaveSwarm:
-    """Leave the Swarm, even as its last manager, in which case the Swarm's state is lost."""
+    """Leave the Swarm. Its last manager refuses, unless the Swarm is empty or is meant to end."""
 
     reason: str
     session: str = ""  # of the lock that serialises managers; workers need none
+    may_end_swarm: bool = False  # the owner has asked for that
 
     def __str__(self) -> str:
         return f"leave this Engine's Swarm: {self.reason}"
 
     def apply(self, host: Host) -> None:
+        if not self.may_end_swarm:
+            refuse_last_copy(host)
         renew_lock_session(self.session, host)
         host.engine.swarm_leave()
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from nodeagent.agent import departure, host_firewall
 from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.classic import classic_swarm
-from nodeagent.agent.converge import pause
+from nodeagent.agent.converge import pause, swarm_copies
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
@@ -173,7 +173,7 @@ def _confirm_losses(needed_options: set[str], request: ResetRequest) -> None:
     is_given = {"--force": request.force, "--drop-secrets": request.drop_secrets}
     if not needed_options or not all(is_given[option] for option in needed_options):
         return
-    lost = "this node's cluster data and backups"
+    lost = "this node's cluster data and backups, the Swarm if this is its last manager"
     if "--drop-secrets" in needed_options:
         lost += f", and {paths.SECRETS}, which may be the last copy of the cluster's key"
     confirm(f"This deletes {lost}. Continue?", is_confirmed=request.is_confirmed)
@@ -189,6 +189,10 @@ def losses(host: Host) -> dict[str, str]:
     if host.files.exists(paths.IDENTITY) and not is_adopted(host):
         reason = "this node is still a member of its cluster: nodeagent leave"
         options[reason] = "--force"
+    if _has_only_copy_of_swarm(host):
+        options[f"{swarm_copies.LAST_COPY}: add another server"] = "--force"
+    for directory in _quarantined_only_copies(host):
+        options[f"{directory} may be the last copy of a Swarm's state: move it"] = "--force"
     if host.files.names(paths.RECOVERY_COPIES):
         reason = (
             f"{paths.RECOVERY_COPIES} may be the last copy of the data that recover saved: move it"
@@ -199,6 +203,25 @@ def losses(host: Host) -> dict[str, str]:
         reason = f"{paths.SECRETS} may be the last copy of the cluster's key: keep one elsewhere"
         options[reason] = "--drop-secrets"
     return options
+
+
+def _has_only_copy_of_swarm(host: Host) -> bool:
+    """Whether the cluster's Swarm would end with this reset."""
+    if is_adopted(host) or not swarm_copies.is_only_copy(host, swarm_copies.swarm_directory(host)):
+        return False
+    return host.files.exists(paths.IDENTITY) or _is_in_the_clusters_swarm(host)
+
+
+def _quarantined_only_copies(host: Host) -> list[Path]:
+    """Return the states of sole managers that were quarantined, as after a disk was restored."""
+    quarantine = swarm_mode.data_root(host) / QUARANTINE_DIRECTORY_NAME
+    copies = []
+    for number in host.files.names(quarantine):
+        directory = quarantine / number / "swarm"
+        was_alone = len(swarm_copies.known_managers(host, directory)) <= 1
+        if was_alone and swarm_copies.is_only_copy(host, directory):
+            copies.append(directory)
+    return copies
 
 
 def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
@@ -252,11 +275,12 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
 def engine_cleanup_changes(host: Host) -> list[Change]:
     """Leave the cluster's Swarm, and remove the tunnel and the System Engine's containers.
 
-    A Swarm that the owner created is not left. `seal` applies the same changes.
+    The caller has checked `losses`. A Swarm that the owner created is not left.
+    `seal` applies the same changes.
     """
     changes: list[Change] = []
     if _is_in_the_clusters_swarm(host):
-        changes.append(LeaveSwarm("it is the cluster's"))
+        changes.append(LeaveSwarm("it is the cluster's", may_end_swarm=True))
     changes += encryption.removal(encryption.read_files(host.files))
 
     unit = host.systemd.unit(paths.SYSTEM_ENGINE_UNIT)

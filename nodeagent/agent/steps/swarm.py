@@ -10,6 +10,7 @@ kind, or does not support the cluster's kind, is blocked.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -48,7 +49,6 @@ from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.recovery_records import RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
@@ -59,15 +59,9 @@ _LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never 
 _HINT_IF_REMOVED = (
     "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
 )
-# The Engine's Swarm states that only an operator can resolve, each with the fix.
-_FIX_BY_SWARM_STATE = {
-    "locked": "docker swarm unlock",
-    "error": "systemctl restart docker.service; if that changes nothing, and the other managers "
-    "have a quorum: docker swarm leave --force, to join again",
-}
-_FIX_FOR_ONLY_MANAGER = (
-    "systemctl restart docker.service; if that changes nothing, restore a backup onto a new machine"
-)
+# Unlike `docker swarm leave --force`, it keeps a copy, and refuses on the last manager.
+_REJOIN = "nodeagent recover --yes --rejoin"
+_RESTART_ENGINE = "systemctl restart docker.service"
 
 _DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
 # An Engine renews its certificate after 50 to 80 % of its validity (swarmkit ca/config.go), so more
@@ -232,23 +226,26 @@ def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo
         # The Engine never retries. Some machines get their private network late in the boot.
         reason = f"it started before {state.address} was there"
         return change(RestartUnit(paths.ENGINE_UNIT, reason))
-    if swarm.state in _FIX_BY_SWARM_STATE:
-        problem = f"the Engine's Swarm state is {swarm.state}"
-        if swarm.error:
-            problem += f": {swarm.error}"
-        code: ReasonCode = "swarm-locked" if swarm.state == "locked" else ""
-        is_only_manager = spec.is_server and spec.servers == 1
-        if swarm.state == "error" and is_only_manager:  # leaving would delete the Swarm
-            return block(problem, fix=_FIX_FOR_ONLY_MANAGER, effect="restarts-engine")
-        return block(
-            problem,
-            fix=_FIX_BY_SWARM_STATE[swarm.state],
-            effect="safe" if swarm.state == "locked" else "loses-data",
-            code=code,
-        )
+    problem = f"the Engine's Swarm state is {swarm.state}"
+    if swarm.error:
+        problem += f": {swarm.error}"
+    if swarm.state == "locked":
+        return block(problem, fix="docker swarm unlock", effect="safe", code="swarm-locked")
+    if swarm.state == "error":
+        return block(problem, fix=_fix_for_failed_start(spec), effect="restarts-engine")
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
+
+
+def _fix_for_failed_start(spec: NodeSpec) -> str:
+    if not spec.is_server:
+        return (
+            f"{_RESTART_ENGINE}; if that changes nothing: docker swarm leave --force, to join again"
+        )
+    if spec.servers == 1:
+        return f"{_RESTART_ENGINE}; if that changes nothing, restore a backup onto a new machine"
+    return f"{_RESTART_ENGINE}; if that changes nothing: {_REJOIN}"
 
 
 # -- Before publication
@@ -422,7 +419,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
     if not spec.is_server:
         return block(
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
-            fix=f"on a manager: docker node demote {state.node}",
+            fix=f"on a manager: docker node demote {shlex.quote(swarm.node_id)}",
         )
     keys = KvKeys(spec.key_prefix)
     key = keys.server_swarm_id(state.node)
@@ -484,10 +481,18 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
     if token is None:
         return wait("the cluster's join token in Consul")
     managers = _managers_to_join(state)
+    if not managers and state.has_set_aside_swarm:
+        return block(
+            f"Swarm {record.swarm_id} has no manager, and its state is in {paths.RECOVERY_COPIES}",
+            fix=f"on your computer: {laptop_command(spec.cluster)}",
+            effect="restarts-engine",
+        )
     if not managers and spec.servers == 1:
+        restore = shlex.join(["nodeagent", "restore", spec.cluster, "--machines", "FILE"])
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
-            fix=f"to create a new Swarm: nodeagent consul kv delete {keys.state}",
+            fix=f"to get it back from a backup, on your computer: {restore}; "
+            f"if there is none, to create a new Swarm: nodeagent consul kv delete {keys.state}",
             effect="loses-data",
         )
     if not managers:
@@ -622,9 +627,9 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     return block(
         f"this manager's certificate has expired, and {paths.RENEWAL_UNIT} could not renew it: "
         f"{swarm.error}",
-        fix="if the other managers have a quorum: docker swarm leave --force, to join again; "
+        fix=f"if the other managers have a quorum: {_REJOIN}; "
         f"otherwise, on your computer: {laptop_command(spec.cluster)}",
-        effect="loses-data",
+        effect="restarts-engine",
     )
 
 

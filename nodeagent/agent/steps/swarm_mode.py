@@ -10,15 +10,13 @@ A classic Swarm runs in containers, and each Engine keeps its networks in Consul
 
 from __future__ import annotations
 
-import contextlib
-from pathlib import Path
 from typing import Literal
 
+from nodeagent.agent.converge.swarm_copies import data_root as data_root
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd import major_minor
-from nodeagent.machine.model import CommandWord, EngineInfo
+from nodeagent.machine.model import EngineInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
 from nodeagent.spec.spec import Spec
@@ -71,17 +69,6 @@ def _is_in_native_swarm(host: Host, info: EngineInfo | None) -> bool:
         return True
     state_file = data_root(host) / SWARM_STATE
     return host.files.exists(state_file)
-
-
-def data_root(host: Host) -> Path:
-    """Return where this machine's Engine keeps its data.
-
-    `nodeagent image` also calls it for the image that it prepares, where no service manager runs.
-    """
-    command: tuple[CommandWord, ...] = ()
-    with contextlib.suppress(HostError):
-        command = host.systemd.unit(paths.ENGINE_UNIT).command
-    return daemon_json.data_root(host.files.read(paths.DAEMON_JSON), command)
 
 
 def cluster_mode_key(spec: Spec) -> str:

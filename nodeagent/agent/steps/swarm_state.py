@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
 
+from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.steps import mtu, saved_labels
 from nodeagent.agent.steps.surviving_worker import (
     LostManagers,
@@ -78,6 +79,7 @@ class NativeState:
     # Only on a server:
     was_renewal_started: bool = False  # of an expired certificate
     is_renewing: bool = False
+    has_set_aside_swarm: bool = False  # it is in no Swarm, and `recover` has saved its state
     has_lost_managers: bool = False  # it has no leader, and most managers are not live servers
 
     def entry(self, key: str) -> Entry:
@@ -139,6 +141,8 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     is_restored = KvKeys(spec.key_prefix).restored in state.entries
     if is_joining or is_restored or state.has_new_address:
         state = replace(state, managers=host.consul.instances(MANAGER_SERVICE))
+    has_copy = is_joining and spec.is_server and swarm_copies.newest_set_aside(host) is not None
+    state = replace(state, has_set_aside_swarm=has_copy)
     if is_in_other_swarm or not spec.is_server:
         state = replace(state, is_empty=_is_empty_swarm(host, swarm))
     state = replace(state, new_ingress=_ingress_to_replace(spec, host, state, engine))

@@ -217,7 +217,7 @@ def _check_split(facts: Facts) -> Iterator[Finding]:
             yield failure(
                 cause=cause,
                 evidence=(raft,),
-                look=(look,),
+                look=(recover_command(facts),),
                 confidence="likely",
                 explains=BROKEN_WITHOUT_CONSUL,
             )

@@ -277,7 +277,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
         )
     if node.availability != "active":
         detail = "is drained" if node.availability == "drain" else "is paused"
-        command = ["docker", "node", "update", "--availability", "active", node.hostname]
+        command = ["docker", "node", "update", "--availability", "active", node.reference]
         if CORDON_LABEL in node.labels:
             command = ["nodeagent", "drain", "--back", node.name]
         yield Obstacle(

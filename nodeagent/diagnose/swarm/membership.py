@@ -24,12 +24,15 @@ from nodeagent.diagnose.collect import (
 from nodeagent.diagnose.consul.facts import query_consul, recover_command
 from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.engine.facts import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
+from nodeagent.diagnose.steps import find_step
 from nodeagent.machine.docker.responses import local_node_state
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
-from nodeagent.shared.fixes import loses_data, restarts, safe
+from nodeagent.shared.fixes import LAPTOP, loses_data, restarts, safe
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys
 
 # -- Membership files
@@ -240,19 +243,24 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     own_addresses = set(interface_addresses(facts[INTERFACES]))
     if not _is_native(facts) or not address or not own_addresses:
         return
+    if address in own_addresses:
+        return
     is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
-    restart = restarts("systemctl restart nodeagent-identity.service nodeagent.service")
-    if address not in own_addresses:
-        yield failure(
-            cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
-            evidence=(
-                f"{files['place']}/docker-state.json",
-                f"ip -4 address: {', '.join(sorted(own_addresses))}",
-            ),
-            fix=() if is_manager else (restart,),
-            look=(recover_command(facts),) if is_manager else (),
-            explains=BROKEN_WITHOUT_SWARM,
-        )
+    fix = restarts("systemctl restart nodeagent-identity.service nodeagent.service")
+    if is_manager:
+        cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
+        fix = restarts(laptop_command(cluster), place=LAPTOP)
+    yield failure(
+        cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
+        evidence=(
+            f"{files['place']}/docker-state.json",
+            f"ip -4 address: {', '.join(sorted(own_addresses))}",
+        ),
+        fix=(fix,),
+        explains=(*BROKEN_WITHOUT_CLUSTER, "host.net.peers"),
+        is_persistent=is_manager,  # no restart gives a manager its new address
+        layer="host",  # Consul suffers from the new address, too
+    )
 
 
 def _check_split(facts: Facts) -> Iterator[Finding]:
@@ -321,10 +329,11 @@ def _check_state(facts: Facts) -> Iterator[Finding]:
             explains=BROKEN_WITHOUT_SWARM,
         )
     elif state == "inactive":
+        can_join = find_step(facts, "swarm").get("state") != "blocked"
         yield failure(
             cause="this node is in no Swarm any more: it was made to leave",
             evidence=evidence,
-            fix=(restarts("nodeagent apply"),),
+            fix=(restarts("nodeagent apply"),) if can_join else (),
             explains=BROKEN_WITHOUT_SWARM,
         )
     elif state != "active" or error:

@@ -30,7 +30,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import LAPTOP, Fix, loses_data, safe
+from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fix, loses_data, safe
 from nodeagent.shared.records.drain_records import LEAVE, MANUAL, Cordon
 from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSettings
 
@@ -113,6 +113,7 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
             evidence=tuple(f"docker node ls: {node['name']} {node['state']}" for node in named),
             fix=tuple(_removals(facts, named)),
         )
+    yield from _promoted_workers(facts, nodes)
     roles = [node["role"] for node in nodes]
     managers = roles.count("manager")
     if managers > 1 and managers % 2 == 0:
@@ -120,6 +121,25 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
             cause=f"the Swarm has {managers} managers: {managers - 1} are as safe, "
             f"{managers + 1} are safer",
         )
+
+
+def _promoted_workers(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Finding]:
+    """Yield a warning for each manager that is a worker of the cluster.
+
+    The worker knows this fix too, but your computer shows no worker's commands for a server.
+    """
+    members = facts.known_object(CONSUL_AGENT).get("members") or ()
+    workers = {member["name"] for member in members if not member["is_server"]}
+    for node in nodes:
+        name = short_hostname(node["name"])
+        if node["role"] == "manager" and node["state"] == "ready" and name in workers:
+            demote = shlex.join(["docker", "node", "demote", node["id"]])
+            yield warning(
+                cause=f"{name} is a manager of the Swarm, and a worker of the cluster",
+                evidence=(f"docker node ls: {node['id']}",),
+                fix=(safe(demote, place=A_SERVER),),
+                is_transient=True,  # while a server's role is being changed
+            )
 
 
 def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:

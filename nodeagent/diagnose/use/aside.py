@@ -106,7 +106,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
         if entry["kind"] == "command":
             yield _command_finding(facts, entry["name"], entry["how"])
         else:
-            yield _out_of_service_finding(entry)
+            yield _out_of_service_finding(facts, entry)
     now = facts[CLOCK]["now"]
     for container in facts.if_collected(CONTAINERS, []):
         name = container["name"]
@@ -155,18 +155,34 @@ def _command_finding(facts: Facts, node: str, command: str) -> Finding:
     )
 
 
-def _out_of_service_finding(entry: OutOfService) -> Finding:
+def _name_for_docker(facts: Facts, name: str) -> str:
+    """Return a node's name, or its id if the Swarm also lists a former node of that name."""
+    listed = facts.get("swarm.nodes") or ()  # by name, because swarm/nodes.py imports this module
+    namesakes = [node for node in listed if short_hostname(node["name"]) == name]
+    if len(namesakes) < 2:
+        return str(namesakes[0]["name"]) if namesakes else name
+    return str(max(namesakes, key=lambda node: node["state"] == "ready")["id"])
+
+
+def _out_of_service_finding(facts: Facts, entry: OutOfService) -> Finding:
     """Return the finding for a drained node, a service scaled to 0, or maintenance in Consul."""
     name, how, since = entry["name"], entry["how"], format_time(entry["since"])
     make_finding = partial(warning, evidence=(IF_INTENDED,)) if entry["is_new"] else note
     if entry["kind"] == "node":
         state = "paused" if how == "pause" else "drained"
-        undo = "docker node update --availability active"
+        undo = [
+            "docker",
+            "node",
+            "update",
+            "--availability",
+            "active",
+            _name_for_docker(facts, name),
+        ]
         if how == REQUESTED:
-            undo = "nodeagent drain --back"
+            undo = ["nodeagent", "drain", "--back", name]
         return make_finding(
             cause=f"node {name} gets no tasks: it is {state} in the Swarm since {since}",
-            fix=(safe(f"{undo} {shlex.quote(name)}", place=A_SERVER),),
+            fix=(safe(shlex.join(undo), place=A_SERVER),),
             nodes=(name,),
         )
     if entry["kind"] == "service":

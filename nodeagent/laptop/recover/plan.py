@@ -8,6 +8,7 @@ discard their logs first, so that an interruption never leaves two servers that 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 
 from nodeagent.core import paths, port_numbers
@@ -20,6 +21,7 @@ from nodeagent.machine.model import LogEnd, short_hostname
 from nodeagent.shared.records.recovery_records import (
     EngineSurvey,
     RecoveryTask,
+    SetAsideSwarm,
     Survey,
     SwarmEntry,
     with_newest_log,
@@ -111,7 +113,41 @@ class Situation:
     # -- The Swarm
 
     def swarm(self, machine: Target) -> EngineSurvey:
-        return self.surveys[machine].swarm or EngineSurvey()
+        """Return a machine's Engine, as it will be once its set-aside state is put back."""
+        engine = self.surveys[machine].swarm or EngineSurvey()
+        copy = self.set_aside.get(machine)
+        return replace(engine, files=copy.files, address=copy.address) if copy else engine
+
+    @property
+    def servers_outside_swarm(self) -> list[Target]:
+        """The servers that are in no Swarm, and have no manager with a leader to join."""
+        engines = {server: self.surveys[server].swarm for server in self.servers}
+        if any(engine and engine.has_leader for engine in engines.values()):
+            return []
+        return [server for server, engine in engines.items() if engine and engine.files is None]
+
+    @cached_property
+    def set_aside(self) -> dict[Target, SetAsideSwarm]:
+        """The copies of the cluster's Swarm to put back. One of them may have the newest log."""
+        live_ids = set()
+        for server in self.servers:
+            engine = self.surveys[server].swarm
+            if engine and engine.files:
+                live_ids.add(engine.files.swarm_id)
+        swarm_ids = self._recorded_swarm_ids or live_ids
+        copies = {}
+        for server in self.servers_outside_swarm:
+            copy = self.surveys[server].set_aside
+            if copy and (not swarm_ids or copy.files.swarm_id in swarm_ids):
+                copies[server] = copy
+        return copies
+
+    def put_back_tasks(self) -> Tasks:
+        return dict.fromkeys(self.set_aside, RecoveryTask("put-back-swarm"))
+
+    @property
+    def _recorded_swarm_ids(self) -> set[str]:
+        return {self.surveys[server].consul.swarm_id for server in self.servers} - {""}
 
     @property
     def is_native(self) -> bool:
@@ -120,9 +156,8 @@ class Situation:
     @cached_property
     def _swarm_ids(self) -> set[str]:
         """The id of the cluster's Swarm from Consul, or else the ids of the servers' Swarms."""
-        recorded = {self.surveys[server].consul.swarm_id for server in self.servers} - {""}
         files = [self.swarm(server).files for server in self.servers]
-        return recorded or {each.swarm_id for each in files if each}
+        return self._recorded_swarm_ids or {each.swarm_id for each in files if each}
 
     @cached_property
     def _node_ids(self) -> dict[Target, str]:
@@ -168,7 +203,7 @@ class Situation:
         follow = RecoveryTask("follow-swarm", self.addresses[machine], leader, swarm.log_end)
         if swarm.log_end is None and machine not in self.servers:
             if swarm.is_expired:
-                return RecoveryTask("leave-swarm")
+                return RecoveryTask("leave-swarm", leader=leader)
             managers = [each for each in self.servers if self.swarm(each).has_leader] or [source]
             known = {self.addresses[each] for each in managers}.intersection(swarm.managers)
             return follow if has_moved or (swarm.managers and not known) else None
@@ -176,7 +211,7 @@ class Situation:
             return follow
         entry = self._entries.get(self._node_ids[machine])
         if entry is None:
-            return RecoveryTask("leave-swarm")
+            return RecoveryTask("leave-swarm", leader=leader)
         if entry.is_manager and not entry.is_raft_member:
             return follow
         # A member of the Raft must keep its log. At a new address, its agent joins again.
@@ -331,6 +366,11 @@ class Situation:
     def describe_plan(self, services_with_volumes: Mapping[Target, Sequence[str]]) -> Iterator[str]:
         """Yield a sentence for each planned action."""
         yield from self._describe_consul()
+        for server, copy in self.set_aside.items():
+            yield one_line(
+                f"{server.name} is in no Swarm, and gets back the state that was saved in "
+                f"{copy.directory}."
+            )
         for source in self.lead_tasks():
             yield f"The Swarm continues from {source.name}, which has its newest log."
         if restarted := [*self.lead_tasks(), *self.follow_tasks()]:

@@ -284,6 +284,10 @@ class Recovery:
         tasks of any node that it does not hear from within 30 s.
         """
         run_tasks = partial(self._run_tasks, lock)
+        if situation.set_aside:
+            run_tasks(situation.put_back_tasks())
+            situation = self.survey_settled()  # the managers may elect a leader on their own
+            situation.check()
         rollout = self.plan_specs(situation)
         followers = situation.follow_tasks()
         run_tasks(followers)
@@ -355,7 +359,10 @@ class Recovery:
     # -- Surveys
 
     def survey_settled(self) -> Situation:
-        """Survey all nodes. If most servers answer, first allow time for an election."""
+        """Survey all nodes. If most servers answer, first allow time for an election.
+
+        Servers that are in no Swarm are then asked for copies of its state.
+        """
         clock = self.cluster.clock
         for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
             situation = self._survey("survey")
@@ -366,7 +373,9 @@ class Recovery:
                 break
             if waited_s < POLL_S:
                 self.cluster.say("Waiting for the servers to elect a leader on their own.")
-        return situation
+        outside = situation.servers_outside_swarm
+        with_copies = {server: self._ask("survey-copies", server) for server in outside}
+        return replace(situation, surveys={**situation.surveys, **with_copies})
 
     def _survey_consul(self, before: Situation) -> Situation:
         """Survey Consul after the new specs. At new addresses, it may regain its quorum unaided."""

@@ -30,6 +30,7 @@ from nodeagent.machine.process.subprocesses import run, systemd_run_command
 
 WATCH_RETRY_S = 5  # before listening again after an error
 STOP_CHECK_INTERVAL_S = 60  # how often a watcher checks whether it has to stop
+HANDSHAKE_TIMEOUT_S = 3  # for a TLS connection to another machine
 CONNECT_TIMEOUT_S = 2  # for a connection to another machine
 LIST_TIMEOUT_S = 3  # for a list of sockets
 MESSAGE_BYTES = 65536  # more than rtnetlink sends at once
@@ -122,6 +123,30 @@ class LocalNetwork:
         except OSError:
             return False
         return True
+
+    def managed_swarm(self, endpoint: str) -> str:
+        import ssl
+
+        from cryptography import x509
+
+        # Nothing is verified: a manager whose certificate has expired still has the Swarm's state.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        address, _, port = endpoint.rpartition(":")
+        try:
+            with (
+                socket.create_connection((address, int(port)), HANDSHAKE_TIMEOUT_S) as plain,
+                context.wrap_socket(plain) as secured,
+            ):
+                served = secured.getpeercert(binary_form=True)
+            subject = x509.load_der_x509_certificate(served or b"").subject
+        except (OSError, ValueError):
+            return ""
+        names = {name.oid: str(name.value) for name in subject}
+        if names.get(x509.NameOID.ORGANIZATIONAL_UNIT_NAME) != "swarm-manager":
+            return ""
+        return names.get(x509.NameOID.ORGANIZATION_NAME, "")
 
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
         from nodeagent.machine.network import firewall_knock

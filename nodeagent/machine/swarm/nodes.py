@@ -53,6 +53,7 @@ class SwarmNode:
     description: NodeDescription = field(default_factory=NodeDescription, compare=False)
     is_raft_member: bool = field(default=False, compare=False)  # reachable or not
     updated_at: float = field(default=0.0, compare=False)  # in s since 1970, by a manager's clock
+    has_namesake: bool = field(default=False, compare=False)  # set by `SwarmListing`
 
     @classmethod
     def from_api(cls, entry: JsonObject) -> SwarmNode:
@@ -81,6 +82,11 @@ class SwarmNode:
     def hostname(self) -> str:
         """Its full host name, as constraints and `docker node` expect it."""
         return self.description.hostname or self.name
+
+    @property
+    def reference(self) -> str:
+        """The word for it in a `docker node` command, which refuses an ambiguous name."""
+        return self.id if self.has_namesake else self.hostname
 
     @property
     def is_available(self) -> bool:

@@ -16,6 +16,8 @@ from nodeagent.machine.model import Interface, LogEnd, SwarmFiles
 Action = Literal[
     "survey",
     "survey-consul",  # of servers; an Engine without a leader takes 20 s to answer
+    "survey-copies",  # also finds a copy of the Swarm's state that was set aside
+    "put-back-swarm",
     "lead-consul",
     "follow-consul",
     "empty-consul",
@@ -27,6 +29,7 @@ Action = Literal[
     "renew-token",
     "redirect-gossip",
 ]
+SURVEYS: tuple[Action, ...] = ("survey", "survey-consul", "survey-copies")
 # With at least this many servers, Consul corrects their Raft addresses once it has a leader.
 MIN_SELF_CORRECTING_SERVERS = 3
 # How long a request that Consul leaves unanswered is repeated. While Consul tries to send a changed
@@ -140,6 +143,15 @@ class EngineSurvey:
 
 
 @frozen_dataclass
+class SetAsideSwarm:
+    """A manager's state that `recover` has saved on a server which is now in no Swarm."""
+
+    directory: str
+    files: SwarmFiles
+    address: str  # that it advertised
+
+
+@frozen_dataclass
 class Survey:
     """What is left of the cluster on one node."""
 
@@ -151,3 +163,4 @@ class Survey:
     swarm: EngineSurvey | None = None  # None: the Swarm is a classic one, or was not asked for
     # Whether it can connect to the servers and managers that it knows, by `ip:port`.
     connections: Mapping[str, bool] = field(default_factory=dict)
+    set_aside: SetAsideSwarm | None = None  # only for `survey-copies`

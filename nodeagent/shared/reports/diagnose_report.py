@@ -43,7 +43,14 @@ OUTCOME_LABELS: Mapping[Outcome, str] = {
     "incomplete": "INCOMPLETE",
 }
 # The checks whose notes are shown without --all.
-ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "use.replaced", "use.spread", "swarm.backups")
+ALWAYS_SHOWN_NOTES = (
+    "ag.paused",
+    "ag.status",
+    "use.aside",
+    "use.replaced",
+    "use.spread",
+    "swarm.backups",
+)
 INDENT = " " * 6  # of the lines below a finding's heading
 MIN_REPEATED_LENGTH = 8  # characters; a shorter value may be in the cause by chance
 MAX_SHOWN = 3  # findings that are shown, and skipped checks that are listed, without --all

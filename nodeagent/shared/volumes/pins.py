@@ -126,4 +126,4 @@ def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
 
 
 def _update_node(node: SwarmNode, *options: str) -> str:
-    return one_line(shlex.join(["docker", "node", "update", *options, node.hostname]))
+    return one_line(shlex.join(["docker", "node", "update", *options, node.reference]))

@@ -347,7 +347,7 @@ def label_command(action: Literal["add", "rm"], volumes: Sequence[str], node: Sw
     words = ["docker", "node", "update"]
     for volume in volumes:
         words += [f"--label-{action}", location_label(volume) + "=true" * (action == "add")]
-    return one_line(shlex.join([*words, node.hostname if node.state == "ready" else node.id]))
+    return one_line(shlex.join([*words, node.reference if node.state == "ready" else node.id]))
 
 
 def _names(names: Sequence[str]) -> str:

@@ -168,7 +168,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
             replace(WAS_WORKER, entries=None),
             ["block the servers no longer know this node's token, so it cannot ask them "
              "for anything",
-             "fix on a server: docker node update --availability drain worker21; then here: "
+             "fix on a server: docker node update --availability drain id4; then here: "
              "nodeagent leave --without-quorum"], id="token-deleted-by-hand",
         ),
         pytest.param(
@@ -296,8 +296,9 @@ def depart(
     apply: Callable[[Change, Host], None] | None = None,
     *,
     without_quorum: bool = False,
+    drops_swarm: bool = False,
 ) -> Cycle:
-    steps = (leave_step(without_quorum=without_quorum),)
+    steps = (leave_step(without_quorum=without_quorum, drops_swarm=drops_swarm),)
     return run_cycle(machine.spec, machine.host, steps, lambda _: None, apply)
 
 
@@ -421,16 +422,15 @@ def test_of_three_servers_one_may_go_and_the_next_one_only_if_forced() -> None:
     assert world.leader()
 
 
-def test_without_a_quorum_leave_waits_unless_forced() -> None:
+def test_the_last_manager_leaves_only_if_the_swarm_is_to_be_dropped() -> None:
     world = busy_cluster()
     first, second, third = (world.machines[name] for name in NAMES)
     for server in (second, third):
         server.lose_power()
-    found = depart(first)
-    assert not found.is_ready
-    assert found.made_changes == 0
-    assert found.message.endswith("nodeagent leave --without-quorum")
-    assert depart(first, without_quorum=True).is_ready
+    for found in (depart(first), depart(first, without_quorum=True)):
+        assert (found.is_blocked, found.made_changes) == (True, 0)
+        assert found.message.endswith("nodeagent leave --without-quorum --drop-swarm")
+    assert depart(first, without_quorum=True, drops_swarm=True).is_ready
     assert not first.consul_is_up
     assert first.engine.swarm_id == ""
     kept = first.files.names(paths.QUARANTINE)

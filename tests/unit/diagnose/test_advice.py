@@ -39,7 +39,8 @@ READ_ONLY = re.compile(
     r"|systemctl (cat|list-jobs|status)|\S*consul validate|docker .* consul consul validate"
     r"|sudo nodeagent diagnose|nodeagent changes$|head|systemctl show|systemd-analyze"
     r"|docker (service logs|stats|system df|(image|volume) (inspect|ls))"
-    r"|nodeagent (diagnose|plan|recover|status|validate))( |$)|journalctl (?!--vacuum)|\[ "
+    r"|nodeagent (diagnose|plan|status|validate|recover (\S+ --plan|--rejoin)$))( |$)"
+    r"|journalctl (?!--vacuum)|\[ "
 )
 # Each other command, and why it does no harm where its cause is still there, or when typed twice.
 HARMLESS: tuple[tuple[str, str], ...] = (
@@ -84,6 +85,8 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"docker service update --detach --network-add ", "replaces tasks that do not work"),
     (r"docker node update --availability active ", "a drained node takes tasks again"),
     (r"nodeagent reboot \S+ \S+$", "checks the quorums and the data first, and asks"),
+    (r"nodeagent recover \S+$", "shows its plan and asks, and keeps a copy of what it replaces"),
+    (r"docker node demote ", "the Swarm refuses that if it would lose its quorum"),
     (r"nodeagent add .* --replace$", "refused for a machine that is a node of any cluster"),
     (r"docker swarm (leave|unlock)$", "refused where it would lose a manager"),
     (r"truncate --no-create --size 0 \S+\.log$", "a log that fills its disk: see the risk"),

@@ -72,12 +72,14 @@ class FakeProgram:
 
     def swarm_files(self, directory: Path) -> SwarmFiles:
         files = self.machine.files
-        state = json.loads(files.texts[SWARM_STATE])
-        log = files.read(SWARM_LOG)
+        if not files.exists(directory / SWARM_STATE.name):
+            raise HostError("read", directory, "No such file or directory")
+        state = json.loads(files.texts[directory / SWARM_STATE.name])
+        log = files.read(directory / SWARM_LOG.relative_to(SWARM_STATE.parent))
         return SwarmFiles(
             state["swarm"],
             state["node"],
-            expires_at=0.0 if files.exists(EXPIRED) else 1e12,
+            expires_at=0.0 if files.exists(directory / EXPIRED.name) else 1e12,
             log_end=None if log is None else LogEnd(2, len(log)),
         )
 
@@ -308,7 +310,7 @@ class FakeEngine:
         if not state.get("JoinInProgress"):
             self.world.duplicate_starts.append(f"{self.machine.name} has begun a second Swarm")
         self.start_failure = "manager stopped: failed to join the raft"  # so it has no vote
-        if self._swarm_managed_at(state.get("RemoteAddr", "")) is None:
+        if self.swarm_managed_at(state.get("RemoteAddr", "")) is None:
             return self.start_failure
         if not self._has_leader(swarm):
             return self.start_failure
@@ -599,7 +601,7 @@ class FakeEngine:
             raise HostError("join", "the Docker Engine", "it is in a Swarm already")
         if address != self.machine.address:
             raise HostError("join", "the Docker Engine", "not on this machine")
-        swarm = self._swarm_managed_at(manager)
+        swarm = self.swarm_managed_at(manager)
         if swarm is None:
             raise HostError("join", "the Docker Engine", "connection refused")
         if not self._has_leader(swarm):
@@ -614,7 +616,7 @@ class FakeEngine:
         self._become_member(swarm)
         self.joins += 1
 
-    def _swarm_managed_at(self, endpoint: str) -> Swarm | None:
+    def swarm_managed_at(self, endpoint: str) -> Swarm | None:
         """Return the Swarm whose manager listens at ADDRESS:2377, if one does."""
         machines = {f"{machine.address}:2377": machine for machine in self.world.machines.values()}
         machine = machines.get(endpoint)

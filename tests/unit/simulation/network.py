@@ -80,6 +80,10 @@ class FakeNetwork:
             machine.given_spec.is_server and machine.engine.is_reachable for machine in machines
         )
 
+    def managed_swarm(self, endpoint: str) -> str:
+        swarm = self.machine.engine.swarm_managed_at(endpoint)
+        return swarm.id if swarm else ""
+
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
         self.knocked_at.update(addresses if keys else ())
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.steps import swarm_mode, voters
 from nodeagent.agent.steps.consul_config import CONTAINER
 from nodeagent.core import paths
@@ -59,6 +60,7 @@ class RecoveryState:
     swarm_id: str = ""  # of the cluster's one Swarm, by the record
     swarm_nodes: tuple[SwarmNode, ...] = ()
     managers: Set[str] = frozenset()  # of the Swarm, by name, as Consul's catalogue has them
+    has_last_copy: bool = False  # of the Swarm's state; known only if the Swarm has no leader
 
     @property
     def other_voters(self) -> tuple[RaftPeer, ...]:
@@ -102,7 +104,7 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
         state,
         is_native=not mode.is_classic,
         copies=host.files.names(copies_directory),
-        swarm_directory=swarm_mode.data_root(host) / "swarm",
+        swarm_directory=swarm_copies.swarm_directory(host),
     )
     if leader:
         return _observe_with_leader(spec, host, state)
@@ -195,6 +197,8 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> Re
         swarm_id=swarm_id,
         swarm_nodes=swarm_nodes,
         managers=managers.keys(),
+        has_last_copy=state.has_lost_swarm
+        and swarm_copies.is_only_copy(host, state.swarm_directory),
     )
 
 

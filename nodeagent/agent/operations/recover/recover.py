@@ -25,6 +25,7 @@ from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwar
 from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.swarm_copies import LAST_COPY
 from nodeagent.agent.operations.recover.observation import (
     UNKNOWN_SWARM_STATE,
     RecoveryState,
@@ -37,6 +38,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
     MakeOnlyVoter,
     MoveDataAway,
     SetConsulBootstrap,
+    SetSwarmAside,
     StopEngine,
     force_new_swarm_cluster,
     stop_consul,
@@ -484,14 +486,24 @@ def _rejoin(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> P
     if state.is_native and state.swarm is None:
         return change(StartUnit(paths.ENGINE_UNIT))
     if state.has_lost_swarm and "swarm" not in state.copies:
-        move_swarm_away = MoveDataAway(state.swarm_directory, request.copies_directory / "swarm")
-        return change(StopEngine(), move_swarm_away, StartUnit(paths.ENGINE_UNIT))
+        return _rejoin_swarm(spec, state, request)
     if not state.copies:
         return block(
             f"this server follows Consul's leader {without_port(state.leader)}",
             fix="nodeagent status says more",
         )
     return done("the agent does the rest")
+
+
+def _rejoin_swarm(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Restart the Engine without its Swarm's state, if there is a manager to join."""
+    if state.has_last_copy:
+        return block(
+            f"{LAST_COPY}, so there is nothing to rejoin",
+            fix=f"on your computer: {laptop_command(spec.cluster)}",
+        )
+    move = MoveDataAway(state.swarm_directory, request.copies_directory / "swarm")
+    return change(StopEngine(), SetSwarmAside(move), StartUnit(paths.ENGINE_UNIT))
 
 
 def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, RemoveContainer, StopUnit
+from nodeagent.agent.converge.swarm_copies import COPY_TIME_FORMAT, refuse_last_copy
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.acls import forget_now
 from nodeagent.core import json_text, paths, port_numbers
@@ -76,6 +77,37 @@ class MoveDataAway:
         # Not renamed: the two may be on different file systems.
         CopyData(self.path, self.to).apply(host)
         host.files.remove_tree(self.path)
+
+
+@frozen_dataclass
+class SetSwarmAside:
+    """Move a stopped Engine's Swarm state away, unless no other manager has that state."""
+
+    removal: MoveDataAway
+    other_manager: str = ""  # its address, if this node may not know it
+
+    def __str__(self) -> str:
+        return str(self.removal)
+
+    def apply(self, host: Host) -> None:
+        refuse_last_copy(host, self.other_manager)
+        self.removal.apply(host)
+
+
+@frozen_dataclass
+class PutSwarmBack:
+    """Give a stopped Engine that is in no Swarm the state that was set aside. The copy stays."""
+
+    copy: Path
+    directory: Path
+
+    def __str__(self) -> str:
+        return f"copy {self.copy} back to {self.directory}"
+
+    def apply(self, host: Host) -> None:
+        if not host.files.names(self.directory):  # the Engine creates it at its start
+            host.files.remove_tree(self.directory)
+        host.files.copy_tree(self.copy, self.directory)
 
 
 @frozen_dataclass
@@ -193,4 +225,4 @@ def force_new_swarm_cluster(address: str) -> tuple[Change, ...]:
 def new_copies_directory(now: float) -> Path:
     """Return the directory for the copies of a run that begins at `now`, in s since 1970."""
     utc = time.gmtime(now)
-    return paths.RECOVERY_COPIES / time.strftime("%Y-%m-%dT%H%M%SZ", utc)
+    return paths.RECOVERY_COPIES / time.strftime(COPY_TIME_FORMAT, utc)

@@ -12,10 +12,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.converge.changes import KEEP_MODE, Change, RemoveFile, StartUnit, WriteFile
 from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
+from nodeagent.agent.converge.swarm_copies import swarm_directory
 from nodeagent.agent.operations.recover.observation import (
     observe_swarm,
     recorded_swarm_id,
@@ -27,7 +29,9 @@ from nodeagent.agent.operations.recover.recovery_changes import (
     ForgetServer,
     MakeOnlyVoter,
     MoveDataAway,
+    PutSwarmBack,
     SetConsulBootstrap,
+    SetSwarmAside,
     StopEngine,
     force_new_swarm_cluster,
     new_copies_directory,
@@ -49,6 +53,7 @@ from nodeagent.shared.records.recovery_records import (
     ConsulSurvey,
     EngineSurvey,
     RecoveryTask,
+    SetAsideSwarm,
     Survey,
     SwarmEntry,
 )
@@ -88,7 +93,7 @@ class RenewSwarmCertificate:
 # -- Survey
 
 
-def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
+def survey(spec: NodeSpec, host: Host, action: Action = "survey") -> Survey:
     """Report what is left on this node, without changing anything.
 
     Raises HostError, for example if a leader is lost meanwhile.
@@ -97,7 +102,7 @@ def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
     address = find_address(spec.address, interfaces)
     consul = _survey_consul(spec, host) if address else ConsulSurvey()
     is_native = (host.files.read(paths.SWARM_MODE) or "").strip() != "classic"
-    swarm = _survey_swarm(host) if is_native and with_swarm else None
+    swarm = _survey_swarm(host) if is_native and action != "survey-consul" else None
     connections = {}
     for voter in consul.voters.values():
         connections[f"{voter}:{port_numbers.CONSUL_RPC_PORT}"] = host.consul.is_rpc_port_open(voter)
@@ -105,7 +110,20 @@ def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
         endpoint = listen_address(manager)
         connections[endpoint] = host.network.can_connect(endpoint)
     name = host.network.hostname()
-    return Survey(name, spec.is_server, address, interfaces, consul, swarm, connections)
+    set_aside = _survey_set_aside(host) if action == "survey-copies" else None
+    return Survey(name, spec.is_server, address, interfaces, consul, swarm, connections, set_aside)
+
+
+def _survey_set_aside(host: Host) -> SetAsideSwarm | None:
+    """Return the copy that an Engine which is in no Swarm can continue from, if there is one."""
+    copy = None if _read_membership(host) else swarm_copies.newest_set_aside(host)
+    if copy is None:
+        return None
+    files = host.engine_program.swarm_files(copy)
+    if files.log_end is None:
+        return None
+    address = without_port(_read_membership(host, copy).get("AdvertiseAddr") or "")
+    return SetAsideSwarm(str(copy), files, address)
 
 
 def _survey_consul(spec: NodeSpec, host: Host) -> ConsulSurvey:
@@ -148,7 +166,7 @@ def _survey_swarm(host: Host) -> EngineSurvey:
     membership = _read_membership(host)
     if not membership:
         return EngineSurvey(is_running)
-    files = host.engine_program.swarm_files(_swarm_directory(host))
+    files = host.engine_program.swarm_files(swarm_directory(host))
     found = EngineSurvey(
         is_running,
         files,
@@ -165,13 +183,9 @@ def _survey_swarm(host: Host) -> EngineSurvey:
     return replace(found, entries=tuple(entries), gossip_peers=_gossip_peers(host))
 
 
-def _swarm_directory(host: Host) -> Path:
-    return swarm_mode.data_root(host) / "swarm"
-
-
-def _read_membership(host: Host) -> JsonObject:
-    """Return the Engine's docker-state.json, which is empty if it is in no Swarm."""
-    path = swarm_mode.data_root(host) / swarm_mode.SWARM_STATE
+def _read_membership(host: Host, copy: Path | None = None) -> JsonObject:
+    """Return docker-state.json of the Engine or of a copy; it is empty outside a Swarm."""
+    path = (copy or swarm_directory(host)) / swarm_copies.MEMBERSHIP_FILE
     try:
         return dict(json_text.parse(host.files.read(path) or "{}"))
     except (ValueError, TypeError) as error:
@@ -182,11 +196,7 @@ def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
     """Return the addresses of the managers that the Engine contacts when it starts."""
     if membership.get("JoinInProgress"):
         return (without_port(membership["RemoteAddr"]),)
-    try:
-        listed = json_text.parse(host.files.read(_swarm_directory(host) / "state.json") or "[]")
-        return tuple(without_port(manager["addr"]) for manager in listed or ())
-    except (ValueError, TypeError, KeyError):
-        return ()
+    return swarm_copies.known_managers(host, swarm_directory(host))
 
 
 def _has_swarm_leader(host: Host) -> bool:
@@ -277,6 +287,18 @@ class _Node:
         if self.host.files.exists(paths.CONSUL_DATA / "raft"):
             yield MoveDataAway(paths.CONSUL_DATA / "raft", self.copies / "raft")
 
+    def put_back_swarm(self) -> Iterator[Change]:
+        """Give an Engine that is in no Swarm its former state again."""
+        set_aside = _survey_set_aside(self.host)
+        if set_aside is None:
+            return
+        directory = swarm_directory(self.host)
+        yield StopEngine()
+        if self.host.files.names(directory):  # left by an interrupted removal or join
+            yield MoveDataAway(directory, self.copies / "swarm-remains")
+        yield PutSwarmBack(Path(set_aside.directory), directory)
+        yield StartUnit(paths.ENGINE_UNIT)
+
     def lead_swarm(self) -> Iterator[Change]:
         """Make this node the Swarm's only manager.
 
@@ -285,7 +307,7 @@ class _Node:
         """
         if _has_swarm_leader(self.host):
             return
-        address, directory = self.task.address, _swarm_directory(self.host)
+        address, directory = self.task.address, swarm_directory(self.host)
         yield from self._stop_engine()
         membership = _read_membership(self.host)
         if self._at_own_address(membership) != membership:
@@ -308,7 +330,7 @@ class _Node:
         """
         if _has_swarm_leader(self.host) or not _read_membership(self.host):
             return
-        directory = _swarm_directory(self.host)
+        directory = swarm_directory(self.host)
         yield from self._stop_engine()
         membership = self._at_own_address(_read_membership(self.host))
         membership |= {"RemoteAddr": listen_address(self.task.leader), "JoinInProgress": True}
@@ -328,13 +350,14 @@ class _Node:
     def leave_swarm(self) -> Iterator[Change]:
         """Discard the state of a node that the Swarm has removed. The agent then joins again."""
         if _read_membership(self.host):
+            move = MoveDataAway(swarm_directory(self.host), self.copies / "swarm")
             yield StopEngine()
-            yield MoveDataAway(_swarm_directory(self.host), self.copies / "swarm")
+            yield SetSwarmAside(move, self.task.leader)
             yield StartUnit(paths.ENGINE_UNIT)
 
     def _stop_engine(self, *, is_copied: bool = True) -> Iterator[Change]:
         """Stop the Engine. On a manager, also copy its state and renew an expired certificate."""
-        directory = _swarm_directory(self.host)
+        directory = swarm_directory(self.host)
         yield StopEngine()
         files = self.host.engine_program.swarm_files(directory)
         if files.log_end is None:
@@ -392,6 +415,7 @@ _ACTIONS: dict[Action, Callable[[_Node], Iterator[Change]]] = {
     "lead-consul": _Node.lead_consul,
     "follow-consul": _Node.follow_consul,
     "empty-consul": _Node.empty_consul,
+    "put-back-swarm": _Node.put_back_swarm,
     "lead-swarm": _Node.lead_swarm,
     "follow-swarm": _Node.follow_swarm,
     "restart-engine": _Node.restart_engine,

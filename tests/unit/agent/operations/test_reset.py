@@ -215,6 +215,8 @@ def test_reset_requires_options_for_what_would_be_lost() -> None:
         refuse_losses(machine.host, force=False, drop_secrets=False)
     assert str(refused.value) == (
         "this node is still a member of its cluster: nodeagent leave; "
+        "this node has the Swarm's state, and no other manager of that Swarm answers: "
+        "add another server; "
         "/var/lib/nodeagent/cold may be the last copy of the data that recover saved: move it; "
         "/etc/nodeagent/secrets.json may be the last copy of the cluster's key: keep one elsewhere;"
         " or, if nobody needs any of it: nodeagent reset --force --drop-secrets"

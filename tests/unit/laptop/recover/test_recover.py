@@ -86,8 +86,8 @@ class ShellToWorld(Shell):
             return json.dumps({"state": state, "sentence": message, "is_running": True})
         if script != recover.TASK_SCRIPT:
             return super()._read(node, script, arguments)
-        with_swarm = json_records.load(RecoveryTask, arguments[0]).action == "survey"
-        survey = recovery_tasks.survey(machine.spec, machine.host, with_swarm=with_swarm)
+        action = json_records.load(RecoveryTask, arguments[0]).action
+        survey = recovery_tasks.survey(machine.spec, machine.host, action)
         return json_records.dump(survey)
 
     def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:

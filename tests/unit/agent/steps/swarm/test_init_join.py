@@ -289,7 +289,9 @@ def without(state: NativeState, key: str) -> NativeState:
         pytest.param(
             make_spec(servers=1), replace(PUBLISHED, managers={"10.10.0.11:2377": True}),
             ["block Swarm swarm-cluster is gone: its one manager, this machine, has left it",
-             "fix to create a new Swarm: nodeagent consul kv delete nodeagent/demo/swarm/state"],
+             "fix to get it back from a backup, on your computer: nodeagent restore demo "
+             "--machines FILE; if there is none, to create a new Swarm: "
+             "nodeagent consul kv delete nodeagent/demo/swarm/state"],
             id="the-only-manager-was-made-to-leave",
         ),
         pytest.param(
@@ -315,7 +317,7 @@ def without(state: NativeState, key: str) -> NativeState:
         pytest.param(
             WORKER, MEMBER,
             ["block this node is a manager in the Swarm, and /etc/nodeagent/node.yaml says worker",
-             "fix on a manager: docker node demote server11"],
+             "fix on a manager: docker node demote n"],
             id="promoted-by-hand",
         ),
         pytest.param(
@@ -352,8 +354,8 @@ def without(state: NativeState, key: str) -> NativeState:
         pytest.param(
             SERVER, state_with("published, other's", "error"),
             ["block the Engine's Swarm state is error: certificate has expired",
-             "fix systemctl restart docker.service; if that changes nothing, and the other "
-             "managers have a quorum: docker swarm leave --force, to join again"],
+             "fix systemctl restart docker.service; if that changes nothing: "
+             "nodeagent recover --yes --rejoin"],
             id="certificate-expired",
         ),
         pytest.param(
