@@ -272,7 +272,7 @@ def _check_status_written(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_status(facts: Facts) -> Iterator[Finding]:
-    """Report the first step that makes no progress, with the step's own message.
+    """Report each blocked step, or else the first that makes no progress, in its own words.
 
     A blocked step needs an operator, so it is reported at once. Waiting and failing may be
     transient, so they are reported only when the agent's last status shows that they have
@@ -294,21 +294,10 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
 
 def _check_progress(facts: Facts) -> Iterator[Finding]:
     steps = _unfinished_steps(facts)
-    for step in steps:
-        if step["state"] == "blocked":
-            if step["name"] == "secrets" and any(_check_secrets(facts)):
-                return  # ag.secrets reports the same, with a fix
-            advice = step_advice(step)
-            yield failure(
-                cause=f"blocked at {step['name']}: {step['sentence']}",
-                evidence=("nodeagent plan", *_role_evidence(facts, step["name"])),
-                fix=advice.fix,
-                look=advice.look,
-                # Before the agent has started, the step may only be missing the network.
-                is_persistent=_is_agent_active(facts),
-                layer=STEP_LAYERS.get(step["name"], ""),
-            )
-            return
+    blocked = [step for step in steps if step["state"] == "blocked"]
+    if blocked:
+        yield from _blocked_step_findings(facts, blocked)
+        return
     if is_agent_paused(facts):
         yield from _check_due_while_paused(steps)
         return
@@ -331,6 +320,22 @@ def _check_progress(facts: Facts) -> Iterator[Finding]:
             evidence=(*step_lines, *_last_log_lines(facts)),
             look=("journalctl -b -u nodeagent",),
             confidence="possible",
+        )
+
+
+def _blocked_step_findings(facts: Facts, blocked: list[StepFacts]) -> Iterator[Finding]:
+    for step in blocked:
+        if step["name"] == "secrets" and any(_check_secrets(facts)):
+            continue  # ag.secrets reports the same, with a fix
+        advice = step_advice(step)
+        yield failure(
+            cause=f"blocked at {step['name']}: {step['sentence']}",
+            evidence=("nodeagent plan", *_role_evidence(facts, step["name"])),
+            fix=advice.fix,
+            look=advice.look,
+            # Before the agent has started, the step may only be missing the network.
+            is_persistent=_is_agent_active(facts),
+            layer=STEP_LAYERS.get(step["name"], ""),
         )
 
 

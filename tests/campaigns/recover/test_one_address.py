@@ -66,6 +66,11 @@ def first_failure(owner: Owner) -> dict[str, Any]:
 )
 def test_the_first_finding_brings_everything_back(owner: Owner, servers: int, moved: int) -> None:
     create(owner, servers)
+    if servers > moved:  # one alone sees that the others have the Swarm, and joins them again
+        former_id = owner.node_ids()["server3"]
+        move(owner["server3"])
+        cluster.wait_ready(owner.all)
+        assert owner.node_ids()["server3"] != former_id
     move(*owner.all[:moved])
     finding = first_failure(owner)
     assert finding["check"] == "swarm.address", finding

@@ -54,6 +54,12 @@ def test_a_finding_passes_on_the_fix_of_the_step_that_it_explains(
     assert [fix.command for fix in finding.fix] == ["do this"]
 
 
+def test_each_blocked_step_is_reported_with_its_fix() -> None:
+    steps = [{**step(name, "blocked", "stuck"), "fix": name} for name in ("ports", "updates")]
+    findings = [each.finding for each in verdict_of({"steps": steps}).results if each.is_open]
+    assert [each.fix[0].command for each in findings if each] == ["ports", "updates"]
+
+
 def test_a_notice_without_a_check_of_its_own_is_a_note() -> None:
     labels = {**step("labels", "done", ""), "notice": "this removes it: docker node update"}
     assert finding_of({"steps": [labels]}, "ag.status").cause == labels["notice"]
