@@ -51,7 +51,7 @@ from nodeagent.shared.records.encryption_records import TunnelSettings
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.address import IPV4, interface_with_address, node_address
+from nodeagent.spec.address import IPV4, interface_with_address, is_public, node_address
 from nodeagent.spec.keys import Cluster, Ports, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
@@ -353,12 +353,11 @@ def _cluster_port_rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
     chain = ["type filter hook input priority -11"]
     chain += [_knock_rule(key, senders.address) for key in senders.keys]
     addresses = sorted(senders.members)
-    chain += [
-        "ct state established,related accept",
-        'iifname "lo" accept',
-        f"ip saddr {{ {', '.join(addresses)} }} accept",
-        ACCEPT_SENDERS,
-    ]
+    chain += ["ct state established,related accept", 'iifname "lo" accept']
+    if not is_public(senders.address):
+        # VXLAN needs no reply, so a stranger could send it to a public address in a member's name.
+        chain.append(f"udp dport {port_numbers.VXLAN_PORT} ip daddr != {senders.address} drop")
+    chain += [f"ip saddr {{ {', '.join(addresses)} }} accept", ACCEPT_SENDERS]
     for protocol, ports in closed_ports(spec).items():
         chain.append(f"{protocol} dport {{ {', '.join(map(str, ports))} }} drop")
     return [

@@ -54,6 +54,15 @@ def test_an_upgrade_closes_nothing() -> None:
     assert ports.observe(worker.spec, worker.host) is None
 
 
+def test_vxlan_to_another_address_is_dropped_before_any_member_is_admitted() -> None:
+    worker = closing(ready_cluster().machines["worker21"])
+    plan = ports.diff(worker.spec, ports.observe(worker.spec, worker.host))
+    for change in plan.changes:
+        change.apply(worker.host)
+    rules = worker.files.read(ports.RULES) or ""
+    assert rules.index("udp dport 4789 ip daddr != 10.10.0.21 drop") < rules.index("ip saddr {")
+
+
 def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
     world = ready_cluster()
     worker = closing(world.machines["worker21"])
