@@ -46,7 +46,7 @@ from nodeagent.shared.records.encryption_records import (
     TunnelSettings,
 )
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
-from nodeagent.spec.address import node_address
+from nodeagent.spec.address import is_public, node_address
 from nodeagent.spec.spec import NodeSpec
 
 PACKAGES = {"wg": "wireguard-tools", "nft": "nftables"}  # by the program that each provides
@@ -207,10 +207,30 @@ def diff(spec: NodeSpec, state: EncryptionState) -> Plan:
         if record.phase == "on" and not (state.cluster and state.cluster.goal == "off"):
             is_probing = bool(state.cluster and state.cluster.awaiting_probe)
             return done(MESSAGES["on"], is_pending=is_probing)
+    return _plan_while_switching(spec, state, record, report)
+
+
+def _plan_while_switching(
+    spec: NodeSpec, state: EncryptionState, record: Tunnels | None, report: TunnelReport
+) -> Plan:
     obstacle = state.cluster.obstacle()[0] if state.cluster else report.problem
     notice = MESSAGES[record.phase if record else "connecting"]
     notice = f"{notice}: {obstacle}" if obstacle else notice
+    if would_join_unencrypted(spec, state, record):
+        return wait(f"encryption, before joining on a public address ({notice})", poll_s=0.5)
     return done(notice, notice=notice, is_pending=True)
+
+
+def would_join_unencrypted(spec: NodeSpec, state: EncryptionState, record: Tunnels | None) -> bool:
+    """Whether a new node's tasks would send plain text from a public address, as after a restore.
+
+    Only a manager can write the record, so the servers go ahead until it exists.
+    """
+    if not (state.is_new and spec.network.is_encrypted and is_public(state.address)):
+        return False
+    if record is None:
+        return not spec.is_server
+    return record.phase not in SENDING_PHASES and not state.vxlan_port
 
 
 def _plan_tunnel(

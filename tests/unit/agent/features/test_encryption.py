@@ -14,7 +14,9 @@ from nodeagent.agent.features import encryption, wireguard
 from nodeagent.agent.features.encryption_coordinator import ClusterTunnels, next_change
 from nodeagent.core import paths
 from nodeagent.machine.model import ABSENT, Entry, Unit
-from nodeagent.shared.records.encryption_records import PHASES, Peer, TunnelReport
+from nodeagent.shared.records.encryption_records import PHASES, Peer, Phase, TunnelReport, Tunnels
+from nodeagent.spec.keys import Network
+from tests.unit.fakes import make_spec
 
 ADDRESSES = {"server1": "10.0.0.1", "worker1": "10.0.0.2", "worker2": "10.0.0.3"}
 
@@ -121,6 +123,28 @@ def test_a_new_node_waits_for_a_probe_only_if_a_server_will_send_one() -> None:
     assert not may_join("worker1", cluster)
     assert may_join("worker1", cluster, heard=frozenset({"10.0.0.1"}))
     assert may_join("server1", settled(reporting(cluster, "server1", awaits_probe=True)))
+
+
+@pytest.mark.parametrize(
+    ("role", "phase", "fields", "waits"),
+    [
+        pytest.param("worker", None, {}, True, id="a-worker-before-the-record"),
+        pytest.param("worker", "connecting", {}, True, id="a-worker-while-connecting"),
+        pytest.param("server", "connecting", {}, True, id="a-further-server"),
+        pytest.param("server", None, {}, False, id="the-first-server"),
+        pytest.param("server", "connecting", {"vxlan_port": 4789}, False, id="the-manager"),
+        pytest.param("worker", "connecting", {"is_new": False}, False, id="a-running-node"),
+        pytest.param("worker", "connecting", {"address": "10.0.0.2"}, False, id="a-private-one"),
+        pytest.param("worker", "sending", {}, False, id="the-tunnel-is-in-use"),
+    ],
+)
+def test_a_new_node_on_a_public_address_joins_only_through_the_tunnel(
+    role: str, phase: Phase | None, fields: dict[str, Any], waits: bool
+) -> None:
+    spec = replace(make_spec(role=role), network=Network(encryption="wireguard"))
+    state = encryption.EncryptionState("node", {}, {}, address="192.0.2.2", is_new=True)
+    record = Tunnels(phase, 4789, 0, {}) if phase else None
+    assert encryption.would_join_unencrypted(spec, replace(state, **fields), record) == waits
 
 
 def may_join(node: str, cluster: ClusterTunnels, **fields: Any) -> bool:
