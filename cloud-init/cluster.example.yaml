@@ -6,6 +6,8 @@ servers: 3
 address: metadata:private          # each droplet takes its address in the VPC
 join: [10.10.0.11, 10.10.0.12, 10.10.0.13]
 datacenter: nyc3
+ports:
+  cluster: closed                  # only the nodes reach the ports of Consul and the Swarm
 agent:
   url: https://example.com/nodeagent-0.6.0-x86_64.pyz
   sha256: "0000000000000000000000000000000000000000000000000000000000000000"

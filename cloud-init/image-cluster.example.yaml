@@ -5,3 +5,5 @@ servers: 3
 address: metadata:private          # in its VPC
 datacenter: metadata:region
 join: [servers.demo.example.com]   # a DNS name with the servers' private addresses
+ports:
+  cluster: closed                  # only the nodes reach the ports of Consul and the Swarm

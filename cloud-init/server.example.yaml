@@ -29,6 +29,8 @@ write_files:
     datacenter: nyc3
     consul:
       image: hashicorp/consul:2.1.0
+    ports:
+      cluster: closed
     role: server
 - path: /opt/nodeagent/user-data/secrets.json
   permissions: '0600'
@@ -41,6 +43,7 @@ write_files:
       "spec": "/opt/nodeagent/user-data/node.yaml",
       "script": "/var/lib/cloud/scripts/per-boot/nodeagent",
       "engine": "docker.io",
+      "nft": "nftables",
       "secrets": "/opt/nodeagent/user-data/secrets.json",
       "url": "https://example.com/nodeagent-0.6.0-x86_64.pyz",
       "sha256": "0000000000000000000000000000000000000000000000000000000000000000"

@@ -37,7 +37,7 @@ def add_to(commands: Any) -> None:
     parser.allows_options_between_positionals = True
     about = "the node's role (default: server for a name such as server2, otherwise worker)"
     parser.add_argument("--role", choices=("server", "worker"), help=about)
-    about = "continue even if no firewall protects the machine from this computer"
+    about = "continue even if the cluster does not close its own ports on a public address"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
     about = "replace the destroyed or rebuilt node of this name with this machine"

@@ -54,7 +54,7 @@ def add_to(commands: Any) -> None:
         "the release file to install on a new cluster (default: the release that you are running)"
     )
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "continue even if no firewall protects the cluster from this computer"
+    about = "leave the cluster's own ports open, because a firewall of yours protects them"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
     about = "restore the cluster from this backup; the same as `restore --file`"
     parser.add_argument("--restore", type=Path, metavar="FILE", help=about)

@@ -75,7 +75,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
     about = "with --machines: the release file to install"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "with --machines: continue even if no firewall protects them from this computer"
+    about = "with --machines: continue even if the cluster does not close its own ports"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
     parser.add_argument(
         "--plan", action="store_true", help="show what would be restored, without changing anything"

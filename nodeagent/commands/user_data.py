@@ -12,7 +12,7 @@ import logging
 import os
 import stat
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,7 +26,7 @@ from nodeagent.core.errors import Exit, UsageError
 if TYPE_CHECKING:
     from nodeagent.spec.cluster_secrets import ServerSecrets
     from nodeagent.spec.keys import Cluster
-    from nodeagent.spec.spec import Role
+    from nodeagent.spec.spec import Role, Spec
 
 log = logging.getLogger(__name__)
 
@@ -78,16 +78,11 @@ def role_name(word: str) -> str:
 def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError for options that cannot be combined."""
     from nodeagent.agent.operations import user_data
-    from nodeagent.commands import file_arguments
-    from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
-    from nodeagent.machine.network.http_download import WebFetcher
-    from nodeagent.spec import spec
-    from nodeagent.spec.keys import Cluster
 
     merge = merger_for(arguments.own_file)
     secrets_file: Path | None = arguments.secrets_file
     keys = None
-    remark = ""
+    remarks: list[str] = []
     if arguments.cluster is None:
         if arguments.restore is not None:
             raise UsageError("--restore is for a new cluster: name its cluster file, too")
@@ -100,17 +95,7 @@ def run(arguments: argparse.Namespace) -> int:
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
-        cluster_file = file_arguments.load(arguments.cluster, Cluster, default_image="")
-        cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
-        location = arguments.restore or cluster.restore.archive
-        secrets_here = secrets_file or Path(SECRETS_FILE_NAME)
-        if location and (arguments.restore or not cluster.restore.sha256):
-            cluster, keys = with_backup(cluster, location, secrets_here)
-        if not cluster.consul.image:
-            # With `--role`, earlier user-data may never have been in a file.
-            is_new = arguments.role is None and not secrets_here.exists()
-            image, remark = default_consul_image(cluster.cluster, secrets_here, is_new=is_new)
-            cluster = spec.with_consul_image(cluster, image)
+        cluster, keys, remarks = complete_cluster_file(arguments)
     if not cluster.join and cluster.servers > 1:
         log.warning(
             "the cluster file has no `join`, so this is for the first server alone; the others "
@@ -120,8 +105,51 @@ def run(arguments: argparse.Namespace) -> int:
         code = write_files_for_all_roles(cluster, secrets_file, keys, merge)
     else:
         code = print_for_role(cluster, arguments.role, secrets_file, keys, merge)
-    warn_of_missing_settings(cluster, remark)
+    warn_of_missing_settings(cluster, remarks)
     return code
+
+
+def complete_cluster_file(
+    arguments: argparse.Namespace,
+) -> tuple[Cluster, ServerSecrets | None, list[str]]:
+    """Return the cluster file with its defaults, the keys that a backup needs, and any warnings."""
+    from nodeagent.agent.operations import user_data
+    from nodeagent.commands import file_arguments
+    from nodeagent.laptop import protection
+    from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
+    from nodeagent.machine import input_file
+    from nodeagent.machine.network.http_download import WebFetcher
+    from nodeagent.spec import spec
+    from nodeagent.spec.keys import Cluster
+
+    cluster_file = file_arguments.load(arguments.cluster, Cluster, default_image="")
+    cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
+    location = arguments.restore or cluster.restore.archive
+    secrets_file = arguments.secrets_file or Path(SECRETS_FILE_NAME)
+    # With `--role`, earlier user-data may never have been in a file.
+    is_new = arguments.role is None and not secrets_file.exists()
+    keys, former = None, None
+    if location and (arguments.restore or not cluster.restore.sha256):
+        cluster, keys, former = with_backup(cluster, location, secrets_file)
+    elif not (is_new and cluster.is_secured):  # new keys make a new cluster
+        former = next(earlier_specs(cluster.cluster, secrets_file), None)
+    remarks = []
+    if not cluster.consul.image:
+        image, remark = default_consul_image(cluster.cluster, secrets_file, is_new=is_new)
+        cluster = spec.with_consul_image(cluster, image)
+        remarks += [f"the cluster file has no `consul.image`, so {remark}"] if remark else []
+    cluster = protection.for_user_data(cluster, former, input_file.display_name(arguments.cluster))
+    if cluster.ports.cluster is None:
+        remarks.append(
+            "the cluster file has no `ports.cluster`, so this keeps the cluster's ports open, as "
+            "they were; for a new cluster, set it to closed"
+        )
+    elif cluster_file.ports.cluster is None and former is None and not is_new:
+        remarks.append(
+            "the cluster file has no `ports.cluster`, so these machines close the cluster's "
+            "ports; for a running cluster whose servers do not, set it to open"
+        )
+    return cluster, keys, remarks
 
 
 def merger_for(own_file: Path | None) -> Merge:
@@ -136,10 +164,10 @@ def merger_for(own_file: Path | None) -> Merge:
     return lambda ours: user_data.merge_cloud_config(ours, own, own_name)
 
 
-def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
-    """Warn if the cluster file leaves out `consul.image` or `agent`."""
-    if image_remark:
-        log.warning("the cluster file has no `consul.image`, so %s", image_remark)
+def warn_of_missing_settings(cluster: Cluster, remarks: Sequence[str]) -> None:
+    """Print these warnings, and another if the cluster file leaves out `agent`."""
+    for remark in remarks:
+        log.warning("%s", remark)
     if not (cluster.agent.url or cluster.agent.package or cluster.agent.sha256):
         log.warning(
             "the cluster file has no `agent`, so this installs no nodeagent, and is for machines "
@@ -147,19 +175,26 @@ def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
         )
 
 
+def earlier_specs(name: str, secrets_file: Path) -> Iterator[Spec]:
+    """Yield the specs in this cluster's user-data, in this directory and next to the keys."""
+    from nodeagent.laptop.directory import key_files
+    from nodeagent.machine.linux.files import LocalFiles
+
+    for node in key_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
+        if node.cluster == name:
+            yield node
+
+
 def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tuple[str, str]:
     """Return the image for a cluster file that sets none, and a warning or "".
 
     A release with a newer default must not bring a newer Consul into a running cluster. So the
-    image in this cluster's earlier user-data takes precedence. That user-data is looked for in the
-    current directory and next to the keys.
+    image in this cluster's earlier user-data takes precedence.
     """
-    from nodeagent.laptop.directory import key_files
-    from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 
-    for node in key_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
-        if node.cluster != name or node.consul.archive:
+    for node in earlier_specs(name, secrets_file):
+        if node.consul.archive:
             continue
         image = node.consul.image
         remark = (
@@ -173,15 +208,15 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
 
 def with_backup(
     cluster: Cluster, location: str, secrets_file: Path
-) -> tuple[Cluster, ServerSecrets | None]:
-    """Check a backup; return the cluster that is restored from it, and the keys that it needs.
+) -> tuple[Cluster, ServerSecrets | None, Spec]:
+    """Check a backup; return the cluster that is restored from it, its keys and its saved spec.
 
     Where the cluster file names no image of Consul, it gets the version that wrote the backup.
     """
     from nodeagent.machine.network.http_download import as_local_file
     from nodeagent.shared import consul_version
     from nodeagent.spec.keys import Restore
-    from nodeagent.spec.spec import with_consul_image
+    from nodeagent.spec.spec import Spec, parse, with_consul_image
 
     archive = location if "://" in location else cluster.restore.archive
     with as_local_file(location) as path:
@@ -194,7 +229,8 @@ def with_backup(
     if archive is None:
         destination = paths.RESTORE_FILES / source.sha256
         print(f"Copy {location} to one of the new servers, as\n{destination}", file=sys.stderr)
-    return replace(cluster, restore=Restore(archive=archive, sha256=source.sha256)), source.keys
+    restored = replace(cluster, restore=Restore(archive=archive, sha256=source.sha256))
+    return restored, source.keys, parse(source.backup.spec, "the backup's node.yaml", Spec)
 
 
 def write_files_for_all_roles(

@@ -22,7 +22,7 @@ from nodeagent.diagnose.engine import containers, daemon, daemon_json, data_root
 from nodeagent.diagnose.engine import facts as engine_facts
 from nodeagent.diagnose.host import clock, databases, disks, identity, kernel, memory, packages
 from nodeagent.diagnose.limits import limits
-from nodeagent.diagnose.network import address, dns, firewall, peers, ports, routes, rules
+from nodeagent.diagnose.network import address, dns, exposure, firewall, peers, ports, routes, rules
 from nodeagent.diagnose.services import connections, spread, tasks
 from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
@@ -62,6 +62,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     ports.LISTENERS,
     rules.FIREWALL,
     firewall.DROPPED,
+    exposure.EXPOSURE,
     peers.PEERS,
     dns.RESOLVER,
     units_facts.UNIT_LOGS,
@@ -198,6 +199,7 @@ CHECKS: tuple[Check, ...] = (
     *routes.CHECKS,
     *ports.CHECKS,
     *firewall.CHECKS,
+    *exposure.CHECKS,
     *peers.CHECKS,
     *dns.CHECKS,
     *cloud_init.CHECKS,

@@ -435,8 +435,9 @@ class Network:
 
     encryption: Literal["wireguard", "off"] | None = spec_key(
         ENCRYPTION,
-        "with `wireguard`, overlay traffic between the nodes is encrypted. It is off if "
-        "omitted, but `bootstrap` turns it on for clusters on public addresses",
+        "with `wireguard`, overlay traffic between the nodes is encrypted. If it is "
+        "omitted, `bootstrap`, `restore` and `user-data` turn it on for new machines on public "
+        "addresses, and a running node does not encrypt",
         None,
     )
     fit_mtu: bool = spec_key(
@@ -502,8 +503,8 @@ class Ports:
     cluster: Literal["open", "closed"] | None = spec_key(
         value_types.one_of("open", "closed"),
         "access to the ports of Consul, the Swarm and the agent. With `closed`, only the "
-        "cluster's nodes can reach them. They are open if omitted, but `bootstrap` closes "
-        "them for clusters on public addresses",
+        "cluster's nodes can reach them. If it is omitted, `bootstrap` and `user-data` "
+        "write `closed` for a new cluster, and a running node leaves them open",
         None,
     )
 

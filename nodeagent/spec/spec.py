@@ -400,6 +400,22 @@ def _check_secured_and_native(key: str, spec: Cluster, add_problem: AddProblem) 
         add_problem(key, "needs a native Swarm", "leave it out, or `swarm.mode`")
 
 
+def why_cannot_encrypt(cluster: Cluster) -> str:
+    """Return the setting that rules out `network.encryption`, as `with …`; "" if none does."""
+    if not cluster.is_secured:
+        return "with `security: off`"
+    return "with `swarm.mode: classic`" if cluster.swarm.mode == "classic" else ""
+
+
+def why_cannot_close_ports(cluster: Cluster) -> str:
+    """Return the setting that rules out `ports.cluster: closed`, as `with …`; "" if none does."""
+    if not cluster.is_secured:
+        return "with `security: off`"
+    if cluster.join and not server_names(cluster.join):
+        return "without a server's address or DNS name in `join`"
+    return ""
+
+
 def _check_closed_ports(spec: Cluster, add_problem: AddProblem) -> None:
     """Check that a new machine can port-knock: it needs the gossip key and a server's address."""
     if not spec.is_secured:

@@ -342,7 +342,7 @@ def test_with_every_stream_closed_the_exit_code_is_right(spec: Path) -> None:
 
 def test_what_is_written_for_machines_is_utf_8_in_every_locale(spec: Path) -> None:
     """cloud-init cannot read Latin-1, and drops the whole of it."""
-    text = SPEC.replace("role: server\n", "") + 'engine: {options: {labels: ["site=Zürich"]}}\n'
+    text = SECURED + 'security: off\nengine: {options: {labels: ["site=Zürich"]}}\n'
     spec.write_text(text, "utf-8")
     result = subprocess.run(
         [sys.executable, "-m", "nodeagent", "user-data", "--role", "server", str(spec)],

@@ -77,7 +77,7 @@ def _probe_firewall(context: Context) -> FirewallFacts:
         return {}
     stand_in = str(IPv4Address(int(IPv4Address(address)) ^ 2))
     peers = context.cached(known_peers)[:MAX_PEERS] or [stand_in]
-    setup = _network_setup(context, address)
+    setup = network_setup(context, address)
     try:
         found = _find_dropped(context, setup, _packets(context, address, peers))
         if tunnel := read_sending_tunnel(context):
@@ -139,7 +139,7 @@ def _packets(context: Context, address: str, peers: Sequence[str]) -> drops.Pack
     return packets
 
 
-def _network_setup(context: Context, address: str) -> NetworkSetup:
+def network_setup(context: Context, address: str) -> NetworkSetup:
     own = next(each for each in context.addresses if each.address.startswith(f"{address}/"))
     names = {name for name in context.probes.interfaces() if not name.startswith("veth")}
     bridges = [each for each in context.addresses if each.name == drops.BRIDGE]

@@ -20,17 +20,14 @@ from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
 from nodeagent.laptop.bootstrap import containers, preflight, start_over
+from nodeagent.laptop.bootstrap.exposure import check_exposure
 from nodeagent.laptop.bootstrap.machine_facts import (
     FactsByName,
     MachineFacts,
     check_owners_address,
     with_address,
 )
-from nodeagent.laptop.bootstrap.network_checks import (
-    check_ports,
-    probe_ports,
-    report_reachable_ports,
-)
+from nodeagent.laptop.bootstrap.network_checks import probe_ports
 from nodeagent.laptop.bootstrap.next_steps import print_next_steps
 from nodeagent.laptop.bootstrap.node_files import NodeFiles
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
@@ -62,7 +59,6 @@ from nodeagent.spec.spec import Spec
 def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
     """Create the cluster, wait for its encryption and its volumes, and return the exit code."""
     directory, say = bootstrap.directory, bootstrap.say
-    is_encryption_demanded = encryption.is_in_settings(directory)
     add_machines(bootstrap, request)
     if request.is_plan:
         say(PLAN_ENDING)
@@ -74,8 +70,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
     cluster = bootstrap.listed_cluster()
     exit_code: int = Exit.OK
     if encryption.is_in_settings(directory):
-        outcome = encryption.wait_until_switched(cluster)
-        exit_code = outcome if is_encryption_demanded else Exit.OK
+        exit_code = encryption.wait_until_switched(cluster)
     if request.source is not None:
         server, _ = find_server(cluster)
         # A release from without the command `restore` accepts no options here.
@@ -190,9 +185,8 @@ class Bootstrap:
         cluster = self.write_user_data(server)
         if request.may_create:  # `add` leaves them to `push`
             self._store_secrets(credentials, url, cluster, server)
-        addresses = [node.address for node in new_nodes]
-        for line in report_reachable_ports(self.shell, cluster, requested, addresses):
-            self.say(line)
+        if cluster.ports.is_cluster_closed:  # a node is ready only once it has loaded its rules
+            self.say(f"ports: {port_access.CLOSED_MESSAGE}")
         return bool(running_servers)
 
     def _store_secrets(
@@ -301,7 +295,8 @@ class Bootstrap:
             )
         else:
             targets = self._with_addresses(targets, facts, self.directory.cluster_yaml().address)
-            cluster = self.new_settings(request).for_first_nodes(targets, facts)
+            settings = self.new_settings(request)
+            cluster = settings.for_first_nodes(targets, facts, may_be_open=request.may_be_open)
         for target in targets:
             self.directory.check_node_yaml(
                 facts[target.name].hostname, cluster, self.check_strictly
@@ -333,7 +328,10 @@ class Bootstrap:
         servers: Sequence[Target],
         facts: FactsByName,
     ) -> None:
-        for line in check_ports(self.shell, self.directory, request, cluster, targets, facts):
+        location = str(self.directory.cluster_yaml().path)
+        for target in targets:
+            preflight.check_consul_ports(target.name, facts[target.name].ports, cluster, location)
+        for line in check_exposure(self.shell, self.directory, request, cluster, targets, facts):
             self.say(line)
         for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):
             self.say(line)

@@ -97,6 +97,8 @@ def describe_changes(
         yield f"{', '.join(names)}: {change}"
     if cluster.ports.is_cluster_closed:
         yield "The cluster's own ports will answer only its nodes."
+    else:
+        yield "The cluster's own ports will be open to anyone that your firewall admits."
     if cluster.ports.public is not None:
         yield "Of the ports that containers publish, only those in ports.public will answer others."
 
@@ -207,20 +209,14 @@ def check_wireguard(
     cluster: Cluster, targets: Sequence[Target], facts: FactsByName, spec_location: str
 ) -> None:
     """Refuse a machine that cannot encrypt as the cluster does; the fix names `spec_location`."""
-    if cluster.network.is_encrypted and (lack := why_cannot_encrypt(targets, facts)):
-        raise RefusedError(
-            f"{lack}: create it from another image, or set network.encryption to off in "
-            f"{spec_location}"
-        )
-
-
-def why_cannot_encrypt(targets: Sequence[Target], facts: FactsByName) -> str:
-    lacks = (
-        f"{each.name} {lack}"
-        for each in targets
-        if (lack := _missing_for_wireguard(facts[each.name]))
-    )
-    return next(lacks, "")
+    if not cluster.network.is_encrypted:
+        return
+    for target in targets:
+        if lack := _missing_for_wireguard(facts[target.name]):
+            raise RefusedError(
+                f"{target.name} {lack}: create it from another image. To send the containers' "
+                f"traffic unencrypted instead, set network.encryption to off in {spec_location}"
+            )
 
 
 def _missing_for_wireguard(machine: MachineFacts) -> str:

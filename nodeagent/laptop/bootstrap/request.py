@@ -19,7 +19,7 @@ class BootstrapRequest:
     targets: tuple[Target, ...]
     # Returns the release file for an architecture, and builds it if necessary.
     find_program: Callable[[str], Path]
-    may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
+    may_be_open: bool = False  # --open: the nodes need not close the cluster's ports
     source: RestoreSource | None = None  # the backup to restore the cluster from
     is_plan: bool = False  # --plan: only report
     may_create: bool = True  # False for `add`, which must never create a second cluster

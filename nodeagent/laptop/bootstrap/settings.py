@@ -8,9 +8,8 @@ from typing import Any
 
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop import protection
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, common_address, resolve_address
-from nodeagent.laptop.bootstrap.network_checks import can_close
-from nodeagent.laptop.bootstrap.preflight import why_cannot_encrypt
 from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, StrictCheck
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target
@@ -35,7 +34,10 @@ class NewClusterSettings:
     say: Callable[[str], None]
     check_strictly: StrictCheck
 
-    def for_first_nodes(self, targets: Sequence[Target], facts: FactsByName) -> Cluster:
+    def for_first_nodes(
+        self, targets: Sequence[Target], facts: FactsByName, *, may_be_open: bool
+    ) -> Cluster:
+        """Return the settings for these machines; raises RefusedError if they cannot be secure."""
         detected = _new_cluster(self.name, targets, facts)
         cluster = self.complete(detected, baked_sections(targets, facts))
         is_selected = (
@@ -43,10 +45,25 @@ class NewClusterSettings:
         )
         if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
             cluster = replace(cluster, address=detected.address)
-        if self.source is None:  # a restore keeps it: surviving workers may not port-knock
-            cluster = with_closed_ports(cluster, targets)
-            written_keys = self.directory.cluster_yaml().dotted_keys
-            cluster = _with_encryption(cluster, written_keys, targets, facts, self.say)
+        return self._protect(cluster, targets, may_be_open=may_be_open)
+
+    def _protect(
+        self, cluster: Cluster, targets: Sequence[Target], *, may_be_open: bool
+    ) -> Cluster:
+        """Close the ports and encrypt between public addresses, unless the user has chosen."""
+        cluster_yaml = self.directory.cluster_yaml()
+        location = str(cluster_yaml.path)
+        if self.source is not None:
+            cluster = protection.with_former_settings(cluster, _saved_spec(self.source))
+        # A restored cluster keeps its setting, because its surviving workers may not port-knock.
+        if self.source is None or cluster.rehearsal:
+            if may_be_open and cluster.ports.cluster is None:
+                cluster = protection.with_cluster_ports(cluster, "open")
+            cluster = protection.with_closed_ports(cluster, location)
+        if any(is_public(target.address) for target in targets):
+            cluster = protection.with_encryption(cluster, location)
+        if self.source is None and "network.fit_mtu" not in cluster_yaml.dotted_keys:
+            cluster = protection.with_fitted_mtu(cluster)
         return cluster
 
     def complete(
@@ -117,40 +134,15 @@ def baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, S
     return images
 
 
+def _saved_spec(source: RestoreSource) -> Spec:
+    return spec.parse(source.backup.spec, "the backup's node.yaml", Spec)
+
+
 def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
-    saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
+    saved = spec.dump(_saved_spec(source))
     for key in ("role", "restore", "rehearsal"):
         saved.pop(key, None)
     # The default image of a node's spec differs from that of a cluster file.
     saved["consul"] = {"image": FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
     return saved | {key: defaults[key] for key in ("servers", "address", "join")}
-
-
-def _with_encryption(
-    cluster: Cluster,
-    written_keys: Sequence[str],
-    targets: Sequence[Target],
-    facts: FactsByName,
-    say: Callable[[str], None],
-) -> Cluster:
-    """Turn on encryption for public addresses, and fit the MTU, unless the user has set these."""
-    network = cluster.network
-    is_possible = cluster.is_secured and cluster.swarm.mode != "classic"
-    is_needed = any(is_public(target.address) for target in targets)
-    if network.encryption is None and is_needed and is_possible:
-        if lack := why_cannot_encrypt(targets, facts):
-            say(f"{lack}, so the containers' traffic between the nodes will not be encrypted.")
-        else:
-            network = replace(network, encryption="wireguard")
-    if network.is_encrypted and "network.fit_mtu" not in written_keys:
-        network = replace(network, fit_mtu=True)
-    return replace(cluster, network=network)
-
-
-def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
-    """Close the ports of a new cluster on public addresses, unless `ports.cluster` is set."""
-    has_public_address = any(is_public(target.address) for target in targets)
-    if has_public_address and cluster.ports.cluster is None and can_close(cluster):
-        return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
-    return cluster

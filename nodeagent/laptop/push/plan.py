@@ -26,7 +26,7 @@ from nodeagent.machine.consul.responses import majority
 from nodeagent.shared.consul_version import format_version, requested_version
 from nodeagent.shared.disruption import Disruption
 from nodeagent.spec import daemon_json, editing, spec, value_types
-from nodeagent.spec.address import IPV4
+from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.editing import Key, Settings
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
@@ -437,6 +437,7 @@ def refuse_harmful_changes(
         name = plan.machine.name
         _check_node(plan, directory)
         _check_consul_version(plan, directory)
+        _check_encryption_stays(plan, directory)
         if not is_forced:
             _check_backups_stay(plan, directory)
         present_count = max(old_count, plan.old.servers)
@@ -472,6 +473,16 @@ def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
             f"{format_version(new)} may not be able to read. If {directory.path} "
             f"is an older copy, update it with git pull; otherwise set consul.{key} to "
             f"{_format_setting(getattr(plan.old.consul, key))} again"
+        )
+
+
+def _check_encryption_stays(plan: NodePlan, directory: ClusterDirectory) -> None:
+    address = plan.machine.address
+    is_dropped = plan.old.network.is_encrypted and plan.new.network.encryption is None
+    if is_dropped and IPV4.fullmatch(address) and is_public(address):
+        raise RefusedError(
+            f"without network.encryption, the containers' traffic would leave {address} "
+            f"unencrypted: set it to wireguard again in {directory.cluster_yaml().path}, or to off"
         )
 
 

@@ -105,6 +105,10 @@ def without_forwarding(rules: str) -> str:
     return _ONLY_FOR_FORWARDING.sub("", rules)
 
 
+def without_nat(rules_by_loader: Mapping[str, str]) -> dict[str, str]:
+    return {loader: _NAT_TABLE.sub("", text) for loader, text in rules_by_loader.items()}
+
+
 def find_dropped(
     send: SendPackets,
     setup: NetworkSetup,
@@ -116,7 +120,7 @@ def find_dropped(
 
     A fix admits only these `peers`. `saved` is the result of `read_saved`.
     """
-    rule_sets = {loader: _NAT_TABLE.sub("", text) for loader, text in setup.rules.items()}
+    rule_sets = without_nat(setup.rules)
     firewalls = _firewalls(rule_sets, packets, peers, saved)
     result = send(
         replace(setup, rules=rule_sets, settings={"net/ipv4/ip_forward": "1"}),

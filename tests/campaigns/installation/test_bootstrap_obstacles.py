@@ -26,7 +26,8 @@ from tests.lab.standins.laptop import Laptop
 pytestmark = pytest.mark.in_order
 
 ADDRESSES = {**cluster.SERVERS, **cluster.WORKERS}
-BOOTSTRAP = f"nodeagent bootstrap demo {' '.join(f'root@{each}' for each in ADDRESSES.values())}"
+LOGINS = " ".join(f"root@{each}" for each in ADDRESSES.values())
+BOOTSTRAP = f"nodeagent bootstrap demo --open {LOGINS}"  # most of the machines cannot get nftables
 SOURCES = "/etc/apt/sources.list"
 EXITING_CONSUL = """#!/bin/sh
 [ "$1" = agent ] || exec echo Consul v2.1.0

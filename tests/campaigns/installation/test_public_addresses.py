@@ -142,7 +142,8 @@ def provider(lab: Lab, tmp_path: Path) -> Iterator[Provider]:
     (tmp_path / "hello.yaml").write_text(HELLO)
     (tmp_path / "demo").mkdir(0o700)
     consul = {"image": images.CONSUL_IMAGE, "sha256": cluster.digest(images.consul_archive())}
-    (tmp_path / "demo/cluster.yaml").write_text(yaml.safe_dump({"consul": consul}))
+    settings = {"consul": consul, "network": {"encryption": "off"}}  # it may have no WireGuard
+    (tmp_path / "demo/cluster.yaml").write_text(yaml.safe_dump(settings))
     provider = Provider(lab, Laptop(lab, tmp_path), key)
     with contextlib.ExitStack() as undo:
         for address in (*(f"{router}/24" for router in ROUTERS), f"{ROUTER_V6}/64"):

@@ -70,7 +70,7 @@ def machine(lab: Lab, laptop: Laptop, request: pytest.FixtureRequest) -> Iterato
 def test_a_login_with_sudo_creates_changes_and_removes_a_cluster(
     lab: Lab, laptop: Laptop, machine: Machine
 ) -> None:
-    settings = {"consul": cluster.cluster_file(lab)["consul"]}
+    settings = {"consul": cluster.cluster_file(lab)["consul"], "ports": {"cluster": "open"}}
     cluster_file = laptop.home / "demo/cluster.yaml"
     cluster_file.parent.mkdir(0o700)
     cluster_file.write_text(yaml.safe_dump(settings))

@@ -20,6 +20,7 @@ from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine
 
 pytestmark = pytest.mark.in_order
+UNENCRYPTED = "network:\n  encryption: off\n"
 
 
 @pytest.fixture(scope="module")
@@ -102,6 +103,7 @@ def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> Non
     # That release knows none of these settings.
     (owner.laptop.home / "demo/nodes/birch.yaml").unlink()
     owner.edit("cluster.yaml", "ports:\n  cluster: closed\n", "")
+    owner.edit("cluster.yaml", UNENCRYPTED, "")
     for machine in owner.nodes:
         machine.sh(f"sed -i 's,auto:public,192.0.2.0/24,' {paths.SPEC}")
     owner.laptop.must(f"{PUSH} --program {old_release}")
@@ -113,9 +115,8 @@ def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> Non
     owner.laptop.must("nodeagent changes demo")
 
     engines = [engine_pid(machine) for machine in owner.nodes]
-    owner.edit(
-        "cluster.yaml", "backups:", "ports:\n  cluster: closed\nupdates: {window: never}\nbackups:"
-    )
+    settings = f"{UNENCRYPTED}ports:\n  cluster: closed\nupdates: {{window: never}}\n"
+    owner.edit("cluster.yaml", "backups:", f"{settings}backups:")
     owner.laptop.must(f"{PUSH} --upgrade")
     assert {releases.version_on(each) for each in owner.nodes} == {version.split()[1]}
     assert [engine_pid(machine) for machine in owner.nodes] == engines

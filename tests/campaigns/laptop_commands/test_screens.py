@@ -137,8 +137,9 @@ def test_a_login_without_the_images_user(site: Site) -> None:
 
 def test_bootstrap_and_add(site: Site) -> None:
     consul = cluster.cluster_file(site.laptop.lab)["consul"]
-    site.write("demo/cluster.yaml", yaml.safe_dump({"consul": consul}))
+    site.write("demo/cluster.yaml", yaml.safe_dump({"consul": consul, "security": "off"}))
     site.type("nodeagent bootstrap demo list.txt", Exit.BLOCKED)
+    site.write("demo/cluster.yaml", yaml.safe_dump({"consul": consul}))
     site.type("nodeagent bootstrap demo list.txt --plan --open")
     screen = site.type("nodeagent bootstrap demo list.txt --open --program nodeagent.pyz")
     plan, *progress = [line for line in screen.lines if line.startswith("server1:")]

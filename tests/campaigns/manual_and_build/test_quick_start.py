@@ -16,7 +16,7 @@ import pytest
 
 from tests.lab.clusters import cluster
 from tests.lab.rig import conda, images, packer, pages, versions
-from tests.lab.rig.lab import Lab
+from tests.lab.rig.lab import Lab, Machine
 from tests.lab.rig.pages import NAMES
 from tests.lab.standins import repositories
 from tests.lab.standins.account import ANSWERS, Account
@@ -43,6 +43,13 @@ IMAGE = pages.printed("install.md", "packer build")
 @pytest.fixture
 def account(lab: Lab, tmp_path: Path) -> Iterator[Account]:
     with new_account(lab, tmp_path) as found:
+        hand_over_consul = found.prepare
+
+        def prepare(machine: Machine) -> None:
+            hand_over_consul(machine)
+            repositories.install(machine, repositories.NFTABLES)
+
+        found.prepare = prepare
         yield found
 
 
@@ -60,9 +67,7 @@ def test_the_quick_start_copes_with_commands_that_are_left_out_or_typed_twice(
     laptop.must(DROPLETS)
     said = laptop.type(NODES.partition("doctl compute ssh")[0])
     assert said.count(": first contact, trusted by its key ED25519 SHA256:") == len(NAMES)
-    assert "first create a firewall that lets only the cluster's machines reach each other" in said
-    for machine in account.machines.values():
-        assert machine.run("test", "-e", "/etc/nodeagent", check=False).returncode == 1
+    assert "ports: the cluster's own ports answer only its nodes" in said
     laptop.must(FIREWALL)
     assert "duplicate name" in laptop.type(FIREWALL)
     assert (len(account.firewalls), len(account.tags)) == (1, 1)

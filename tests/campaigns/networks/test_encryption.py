@@ -93,6 +93,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     (home / "bin/nodeagent").symlink_to(cluster.release())
     (home / "demo").mkdir()
     settings = {"consul": cluster.cluster_file(lab)["consul"], "backups": {"every": "never"}}
+    settings["ports"] = {"cluster": "open"}
     (home / "demo/cluster.yaml").write_text(yaml.safe_dump(settings))
     (home / "machines.txt").write_text(
         "server1 192.0.2.11 10.10.0.11\nworker1 192.0.2.21 10.10.0.21"

@@ -27,7 +27,8 @@ CREATE = "docker service create -d --no-resolve-image --stop-signal KILL"
 @pytest.fixture(scope="module")
 def server(lab: Lab) -> Iterator[Machine]:
     """A node whose service has the ports 80 and 8082, of which only the first is public."""
-    file = cluster.cluster_file(lab, servers=1, join=[ADDRESS], ports={"public": [80]})
+    ports = {"public": [80], "cluster": "open"}
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESS], ports=ports)
     user_data = cluster.user_data(file, "server")
     machine = lab.machine("server-i1", address=ADDRESS, user_data=user_data, own_kernel=True)
     published_ports.give_public_addresses(machine)

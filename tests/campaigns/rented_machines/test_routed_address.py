@@ -91,7 +91,7 @@ def test_overlay_traffic_crosses_the_gateway(lab: Lab, owner: Owner) -> None:
     machines = [owner.rent(name, address) for name, address in PUBLIC.items()]
     for machine in machines:
         boot_with_two_networks(machine)
-    owner.configure(ports={"cluster": "closed"})  # as docs/providers.md says without a firewall
+    owner.configure()
 
     assert "All 2 nodes are ready" in owner.bootstrap(PRIVATE)
     owner.deploy(ingress=False)

@@ -135,6 +135,8 @@ def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
         assert client.said["asked"] > 100
         assert_runs(cluster.release(), machines)
         assert made.containers() == containers
+        assert "ports are unfiltered" in laptop.type("nodeagent diagnose demo")
+        laptop.must("echo 'ports: {cluster: open}' >>demo/cluster.yaml && nodeagent push demo")
         laptop.must("nodeagent diagnose demo --wait --timeout 180")
 
         for name in list(made.machines):

@@ -34,7 +34,7 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
         with owners_machines.site(lab, tmp_path) as site:
             for name, address in new.items():
                 site.machines[name] = lab.machine(name, address=address)
-                let_in(site[name], address.replace("10.10.", "192.0."), key)
+                let_in(site[name], None, key)
                 site[name].boot()
             for machine in site.machines.values():  # a restore waits for the services
                 machine.wait_cloud_init(300)

@@ -33,7 +33,8 @@ birch ansible_host=192.0.2.21 ansible_port=2222
 [all:vars]
 ansible_user=root
 """
-OWNERS_SETTINGS = "# The owner's comment.\nbackups:\n  every: never\n"
+#: The addresses are public, and the kernel that these machines share may have no WireGuard.
+OWNERS_SETTINGS = "# The owner's comment.\nnetwork:\n  encryption: off\nbackups:\n  every: never\n"
 DATA_ROOT = "/var/lib/docker/own"  # the lab's machines have no other disk for it
 BIRCH_SETTINGS = f"""\
 engine:

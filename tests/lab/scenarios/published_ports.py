@@ -90,8 +90,8 @@ def only_public_answer(lab: Lab, tmp_path: Path) -> Iterator[None]:
 
 def give(server: Machine, section: dict[str, Any], words: str) -> None:
     spec = yaml.safe_load(server.read(str(paths.SPEC)))
-    spec.pop("ports", None)
-    server.write(str(paths.SPEC), yaml.safe_dump(spec | section), 0o600)
+    spec["ports"] = {"cluster": "open", **section.get("ports", {})}
+    server.write(str(paths.SPEC), yaml.safe_dump(spec), 0o600)
     server.sh("systemctl restart nodeagent", timeout_s=120)
     wait_said(server, "nodeagent status --steps", words)
     cluster.wait_ready([server])

@@ -38,6 +38,7 @@ from tools import reference
 
 SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.10.0.11]")
 SECURED += "agent: {package: nodeagent}\nconsul: {image: 'hashicorp/consul:2.1'}\n"
+SECURED += "ports: {cluster: open}\n"
 COMMANDS = [*command_table.COMMANDS, "secrets new", "secrets rotate", "secrets forget"]
 Out = pytest.CaptureFixture[str]
 
@@ -520,7 +521,7 @@ def test_schema_is_json(capfd: Out) -> None:
 
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_user_data_is_written_for_each_role(role: str, spec: Path, capfd: Out) -> None:
-    spec.write_text(SPEC.replace("role: server\n", "").replace("[]", "[10.10.0.11]"))
+    spec.write_text(f"{SECURED}security: off\n")
     assert main(["user-data", "--role", role, str(spec)]) == Exit.OK
     assert f"role: {role}" in capfd.readouterr().out
 

@@ -45,6 +45,8 @@ READ_ONLY = re.compile(
 # Each other command, and why it does no harm where its cause is still there, or when typed twice.
 HARMLESS: tuple[tuple[str, str], ...] = (
     (r"sudoedit |systemctl edit ", "an editor: what was read before stays in use"),
+    (r"\$\{EDITOR:-vi\} \S+/cluster.yaml$", "an editor, on the owner's computer"),
+    (r"nodeagent push \S+$", "changes one node at a time, and reverts one that fails"),
     (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
     (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
     (r"(rm|mv) \S+/node-token.json", "a worker asks for another one"),

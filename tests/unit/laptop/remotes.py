@@ -206,7 +206,7 @@ def _droplet(machine: str) -> dict[str, object]:
         "interfaces": [["eth0", f"203.0.113.{number}/24"], ["eth1", f"10.0.0.{number}/16"]],
         "private_address": f"10.0.0.{number}",
         **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
-        **{"baked": "", "spec": "", "is_unused": True},
+        **{"baked": "", "spec": "", "is_unused": True, "has_wireguard": True},
     }
 
 
@@ -258,6 +258,7 @@ class Rig:
     servers: Sequence[str] = ()
     program: str = "nodeagent-x86_64.pyz"
     may_be_open: bool = False
+    is_replacement: bool = False
     source: RestoreSource | None = None
     may_create: bool = True
     are_destroyed: bool = False
@@ -283,11 +284,24 @@ class Rig:
                 is_plan,
                 self.may_create,
                 self.are_destroyed,
+                self.is_replacement,
             )
         )
 
     def write(self, text: str) -> None:
         self.files.write(OWNERS_FILE, text, 0o600)
+
+    def omit(self, *sections: str) -> None:
+        """Make the running cluster one that was created without these sections, as by 0.6.0."""
+
+        def without(text: str) -> str:
+            return yaml.safe_dump(
+                {key: value for key, value in yaml.safe_load(text).items() if key not in sections}
+            )
+
+        self.write(without(self.files.read(OWNERS_FILE) or ""))
+        for remote in filter(spec_of, self.shell.remotes.values()):
+            remote.about["spec"] = without(remote.about["spec"])
 
     def rent(self, name: str, *addresses: str, **about: object) -> Remote:
         """Add a machine with these `INTERFACE ADDRESS/BITS` to the list; the first is its login."""

@@ -461,6 +461,18 @@ CASES = (
         "port 2375 of dockerd is open to everybody",
         listens(2375, "dockerd"),
     ),
+    Case(
+        "unfiltered",
+        "host.net.exposure",
+        "ports are unfiltered on the public address 192.0.2.11",
+        {"net.exposure": {"open_at": "192.0.2.11", "open_ports": ["udp 4789"], "can_close": True}},
+    ),
+    Case(
+        "plain-text",
+        "host.net.exposure",
+        "traffic leaves 192.0.2.11 unencrypted",
+        {"net.exposure": {"plain_text_at": "192.0.2.11", "can_encrypt": True}},
+    ),
     Case("rule", "host.net.firewall", "drops tcp 8301 from 10.10.6.21", dropped("tcp 8301")),
     Case(
         "containers",

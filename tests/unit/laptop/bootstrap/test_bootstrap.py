@@ -45,6 +45,7 @@ def test_machines_become_a_cluster() -> None:
     assert spec_of(server) == {
         **{"cluster": "demo", "servers": 1, "address": "metadata:private", "join": ["10.0.0.1"]},
         **{"consul": {"image": NEW_CONSUL_IMAGE}, "role": "server"},
+        "ports": {"cluster": "closed"},
     }
     assert spec_of(worker)["role"] == "worker"
     assert "cluster_key" in server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
@@ -271,17 +272,6 @@ def test_what_cannot_become_a_node_is_reported_before_anything_is_done(
     with pytest.raises((RefusedError, HostError), match=expected):
         lab.run()
     assert not lab.shell.remotes["203.0.113.1"].installed
-
-
-def test_a_machine_that_can_be_reached_past_a_firewall_is_left_alone() -> None:
-    lab = rig()
-    lab.shell.is_behind_firewall = False
-    with pytest.raises(RefusedError, match="first create a firewall"):
-        lab.run()
-    lab.may_be_open = True
-    lab.run()
-    lab.may_be_open = False
-    lab.run()  # they are nodes already: nothing is opened by going on
 
 
 def a_file_of(text: str) -> Callable[[Rig], None]:

@@ -60,16 +60,12 @@ def then(action: Fault) -> Follow:
     return lambda lab, _message: action(lab)
 
 
-def no_firewall(lab: Rig) -> None:
-    lab.shell.is_behind_firewall = False
-
-
-def a_firewall(lab: Rig) -> None:
-    lab.shell.is_behind_firewall = True
-
-
 def running(lab: Rig) -> None:
     lab.run()
+
+
+def running_without(section: str) -> Fault:
+    return each(running, lambda lab: lab.omit(section))
 
 
 def one_more(**about: object) -> Fault:
@@ -103,21 +99,20 @@ def take_out(pattern: str) -> Follow:
 
 def set_key(lab: Rig, message: str) -> None:
     """`set SECTION.KEY to VALUE in FILE`, and push that if the message says so."""
-    [(section, key, value)] = re.findall(rf"set (\w+)\.(\w+) to (\w+) in {OWNERS_FILE}", message)
+    section, key, value = re.findall(rf"set (\w+)\.(\w+) to (\w+) in {OWNERS_FILE}", message)[0]
     content = yaml.safe_load(lab.files.read(OWNERS_FILE) or "{}")
     lab.write(yaml.safe_dump(content | {section: {key: value}}))
     if "nodeagent push demo" in message:
         push(lab, message)
 
 
+def set_last_key(lab: Rig, message: str) -> None:
+    set_key(lab, message[message.rindex("set ") :])
+
+
 def set_offset(lab: Rig, message: str) -> None:
     keys = re.findall(r"(\w+)\.(\w+) to (\w+)", message)
     lab.write("".join(f"{section}: {{{key}: {value}}}\n" for section, key, value in keys))
-
-
-def set_key_behind_a_firewall(lab: Rig, message: str) -> None:
-    a_firewall(lab)
-    set_key(lab, message)
 
 
 def push(lab: Rig, _message: str) -> None:
@@ -195,10 +190,14 @@ ARM = {"processor": "aarch64"}
 OF_ANOTHER = worker(spec="cluster: other\nrole: worker\n")
 UNCLEAR = listing(LIST.replace("server1", "webserver1").replace("worker1", "manager1"))
 NO_SERVER = listing(LIST.replace("server1", "one"))
-NO_NFT = each(listing(PUBLIC_LIST), no_firewall, worker(can_have_nft=False))
-OLD_LINUX = each(listing(PUBLIC_LIST), worker(linux=["5", "10"]))
-NO_WIREGUARD = owners("network: {encryption: wireguard}")
-LEFT_OPEN = each(listing(PUBLIC_LIST), no_firewall, owners("ports: {cluster: open}"))
+NO_NFT = worker(can_have_nft=False)
+OLD_LINUX = worker(linux=["5", "10"])
+NO_WIREGUARD = each(listing(PUBLIC_LIST), worker(has_wireguard=False))
+LEFT_OPEN = each(running_without("ports"), one_more())
+PLAIN_TEXT = each(
+    listing(PUBLIC_LIST), running_without("network"), one_more(), listing(f"worker2 {THIRD}")
+)
+INSECURE = each(listing(PUBLIC_LIST), owners("security: off\nports: {cluster: open}"))
 EDITED = each(running, owners("balance: true"))
 SHARED = [["eth0", f"{WORKER}/24"], ["eth1", "10.0.0.1/16"], ["wg0", "10.8.0.2/24"]]
 
@@ -231,6 +230,7 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     ),
     "a-firewall-before-a-later-machine": (
         each(
+            option("may_be_open", True),  # closed ports answer no machine before it is installed
             running,
             one_more(),
             closing("tcp/8310"),
@@ -292,17 +292,18 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         "take those out of the list",
         take_out(r"from (\w+),"),
     ),
-    "open-firewall": (no_firewall, "first create a firewall", then(a_firewall)),
-    "open-closed": (no_firewall, "set ports.cluster to closed", set_key),
-    "open-on-purpose": (no_firewall, "add --open", then(option("may_be_open", True))),
-    "open-later-closed": (each(running, no_firewall, one_more()), "nodeagent push demo", set_key),
     "left-open-closed": (LEFT_OPEN, "set ports.cluster to closed", set_key),
     "left-open-on-purpose": (LEFT_OPEN, "add --open", then(option("may_be_open", True))),
+    "cannot-be-closed": (owners("security: off"), "set ports.cluster to open", set_key),
     "no-nft": (NO_NFT, "install the package nftables", then(worker(can_have_nft=True))),
-    "no-nft-firewall": (
-        NO_NFT,
-        "create a firewall and set ports.cluster to open",
-        set_key_behind_a_firewall,
+    "no-nft-firewall": (NO_NFT, "create a firewall and set ports.cluster to open", set_key),
+    "plain-text-encrypted": (PLAIN_TEXT, "set network.encryption to wireguard", set_key),
+    "plain-text-on-purpose": (PLAIN_TEXT, "set network.encryption to off", set_last_key),
+    "cannot-be-encrypted": (INSECURE, "set network.encryption to off", set_key),
+    "cannot-be-encrypted-private": (
+        INSECURE,
+        "addresses of a private network",
+        then(listing(LIST)),
     ),
     "no-wireguard": (NO_WIREGUARD, "create it from another image", then(with_wireguard)),
     "no-wireguard-off": (NO_WIREGUARD, "set network.encryption to off", set_key),
@@ -439,6 +440,7 @@ def test_every_refusal_has_a_case() -> None:
 def test_a_restored_cluster_keeps_its_consul_where_the_owners_file_names_no_image() -> None:
     lab = rig()
     a_backup(lab)
+    lab.may_be_open = True
     lab.write("consul: {certificate_lifetime: 30d}")
     lab.run()
     assert lab.source is not None

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, SpecError, UsageError
 from nodeagent.machine.model import Interface
+from nodeagent.spec import spec
 from nodeagent.spec.address import cluster_address
+from nodeagent.spec.spec import Spec
 from tests.lab.clusters.cluster import PROJECT
+from tests.unit.laptop.bootstrap.test_bootstrap_advice import a_backup
 from tests.unit.laptop.remotes import LIST, Remote, Rig, a_machine, no_machines, rig, spec_of
 
 CLOSED = {"cluster": "closed"}
+PUBLIC_TOO = "eth0 10.0.0.2/24, eth1 192.0.2.2/24"
 
 
 def three(*addresses: str) -> Rig:
@@ -32,45 +38,40 @@ def has_key(remote: Remote) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("addresses", "later", "ports"),
+    ("addresses", "later"),
     [
         pytest.param(
             ("ens5 172.31.0.4/20", "ens5 172.31.16.4/20", "ens5 172.31.32.4/20"),
             "ens5 172.31.48.4/20, docker0 172.17.0.1/16",
-            None,
             id="a-subnet-in-each-zone",
         ),
         pytest.param(
             ("ens10 10.0.0.2/32", "enp7s0 10.0.0.3/32", "ens10 10.0.0.4/32"),
             "enp7s0 10.0.1.2/32, eth0 192.0.2.9/32",
-            None,
             id="private-without-a-subnet",
         ),
         pytest.param(
             ("eth0 192.0.2.1/32", "ens3 198.51.100.2/24", "eno1 203.0.113.3/26, eno2 10.1.1.1/8"),
             "enp1s0 198.18.0.4/32, docker0 172.17.0.1/16",
-            CLOSED,
             id="three-providers",
         ),
-        pytest.param(("eth0 192.0.2.1/32",), "eth0 192.0.2.2/32", CLOSED, id="one-server"),
-        pytest.param(("eth0 192.0.2.1/24",), "ens3 198.51.100.2/24", CLOSED, id="one-in-a-subnet"),
-        pytest.param(("eth0 10.0.0.2/32",), "eth0 10.0.0.3/32", None, id="one-private-server"),
+        pytest.param(("eth0 192.0.2.1/32",), "eth0 192.0.2.2/32", id="one-server"),
+        pytest.param(("eth0 192.0.2.1/24",), "ens3 198.51.100.2/24", id="one-in-a-subnet"),
+        pytest.param(("eth0 10.0.0.2/32",), "eth0 10.0.0.3/32", id="one-private-server"),
         pytest.param(
             ("tailscale0 100.70.1.2/32", "tailscale0 100.99.3.4/32"),
             "tailscale0 100.101.0.9/32, eth0 192.0.2.9/24",
-            None,
             id="a-vpn",
         ),
         pytest.param(
             ("wg0 10.8.0.1/32, eth0 10.1.0.5/24", "wg0 10.8.0.2/32, eth0 10.2.0.5/24"),
             "wg0 10.8.0.3/32, eth0 10.3.0.5/24",
-            None,
             id="only-the-interface-matches",
         ),
     ],
 )
 def test_machines_anywhere_become_a_cluster_that_a_later_one_joins(
-    addresses: tuple[str, ...], later: str, ports: object
+    addresses: tuple[str, ...], later: str
 ) -> None:
     lab = three(*addresses)
     lab.run()
@@ -80,7 +81,7 @@ def test_machines_anywhere_become_a_cluster_that_a_later_one_joins(
     assert [taken_by(remote) for remote in lab.shell.remotes.values()] == logins
     specs = [spec_of(remote) for remote in lab.shell.remotes.values()]
     assert len({node["address"] for node in specs}) == 1, "so user-data does for further ones"
-    assert [(node["join"], node.get("ports")) for node in specs] == [(logins[:-1], ports)] * len(
+    assert [(node["join"], node.get("ports")) for node in specs] == [(logins[:-1], CLOSED)] * len(
         specs
     )
 
@@ -102,7 +103,7 @@ def test_an_interface_in_the_owners_file_is_where_the_servers_are_found() -> Non
             "wg0",
             ["10.8.0.1", "10.8.0.2"],
         )
-    assert not any("not encrypted" in line for line in lab.said)
+        assert "network" not in spec_of(remote)
 
 
 def test_a_machine_that_is_added_by_its_login_alone_takes_the_private_address() -> None:
@@ -115,19 +116,102 @@ def test_a_machine_that_is_added_by_its_login_alone_takes_the_private_address() 
 # -- what outsiders reach
 
 
-@pytest.mark.parametrize("may_be_open", [False, True])
-def test_public_addresses_need_no_firewall_and_the_rest_is_said(may_be_open: bool) -> None:
-    lab = three("eth0 192.0.2.1/24", "eth0 192.0.2.2/24")
-    lab.shell.is_behind_firewall = False
+@pytest.mark.parametrize("network", ["192.0.2", "192.168.1"])
+@pytest.mark.parametrize(
+    ("may_be_open", "written", "wanted"),
+    [
+        pytest.param(False, "", "closed", id="by-default"),
+        pytest.param(True, "", "open", id="with-the-option"),
+        pytest.param(False, ", cluster: open", "open", id="with-the-setting"),
+        pytest.param(True, ", cluster: closed", "closed", id="the-setting-comes-first"),
+    ],
+)
+def test_a_new_clusters_ports_are_closed_unless_the_owner_opens_them(
+    network: str, may_be_open: bool, written: str, wanted: str
+) -> None:
+    lab = three(f"eth0 {network}.1/24", f"eth0 {network}.2/24")
     lab.may_be_open = may_be_open
-    lab.write("ports: {public: [80]}")
+    lab.write(f"ports: {{public: [80]{written}}}")
     lab.run()
-    assert spec_of(lab.shell.remotes["192.0.2.2"])["ports"] == {"public": ["80"], **CLOSED}
-    assert sorted(lab.shell.probed) == ["192.0.2.1", "192.0.2.2"]
-    closed, not_encrypted = lab.said[-2:]
-    assert closed == "ports: the cluster's own ports answer only its nodes"
-    assert not_encrypted.startswith("not encrypted between these public addresses: ingress, ")
-    assert any(line.startswith("server1 has no WireGuard in its kernel, so") for line in lab.said)
+    lab.may_be_open = False
+    lab.rent("worker1", f"eth0 {network}.3/24")
+    lab.run()
+    sections = [spec_of(remote)["ports"] for remote in lab.shell.remotes.values()]
+    assert sections == [{"public": ["80"], "cluster": wanted}] * 3
+    assert lab.directory.cluster_yaml().parse({}).ports.cluster == wanted
+    is_said = "ports: the cluster's own ports answer only its nodes" in lab.said
+    assert (is_said, lab.shell.probed) == (wanted == "closed", [])
+
+
+@pytest.mark.parametrize(
+    ("addresses", "may_be_open"), [("eth0 10.0.0.2/24", False), (PUBLIC_TOO, True)]
+)
+def test_a_running_cluster_keeps_its_open_ports(addresses: str, may_be_open: bool) -> None:
+    lab = three("eth0 10.0.0.1/24")
+    lab.run()
+    lab.omit("ports")
+    worker = lab.rent("worker1", *addresses.split(", "))
+    lab.may_be_open = may_be_open
+    lab.run()
+    assert "ports" not in spec_of(worker)
+    assert lab.directory.cluster_yaml().parse({}).ports.cluster is None
+
+
+@pytest.mark.parametrize("is_replacement", [False, True])
+def test_silence_from_outside_does_not_count_as_a_firewall(is_replacement: bool) -> None:
+    lab = rig()
+    lab.run()
+    lab.omit("ports")
+    worker = lab.shell.remotes["203.0.113.3"] = a_machine()
+    lab.is_replacement = is_replacement
+    with pytest.raises(RefusedError, match="open on the public address of worker2"):
+        lab.run(f"{LIST}worker2 203.0.113.3\n")
+    assert not worker.installed
+
+
+def test_a_replacement_may_be_as_open_as_the_running_servers_are_seen_to_be() -> None:
+    lab = rig()
+    lab.run()
+    lab.omit("ports")
+    worker = lab.shell.remotes["203.0.113.3"] = a_machine()
+    lab.is_replacement = True
+    lab.shell.is_behind_firewall = False
+    lab.run(f"{LIST}worker2 203.0.113.3\n")
+    assert worker.installed
+
+
+@pytest.mark.parametrize(
+    ("saved", "written", "wanted"),
+    [
+        pytest.param("", "", (None, "wireguard"), id="a-private-cluster"),
+        pytest.param("", "network: {encryption: off}", (None, "off"), id="off-in-the-file"),
+        pytest.param("network: {encryption: off}", "", (None, "off"), id="off-in-the-backup"),
+        pytest.param(
+            "ports: {cluster: closed}",
+            "ports: {public: [80]}",
+            ("closed", "wireguard"),
+            id="closed",
+        ),
+    ],
+)
+def test_a_restore_onto_public_addresses_keeps_the_ports_and_encrypts(
+    saved: str, written: str, wanted: tuple[str | None, str]
+) -> None:
+    lab = three("eth0 192.0.2.1/24")
+    a_backup(lab)
+    assert lab.source is not None
+    backup = replace(lab.source.backup, spec=f"{lab.source.backup.spec}\n{saved}\n")
+    lab.source = replace(lab.source, backup=backup)
+    lab.write(written)
+    lab.may_be_open = True
+    lab.run()
+    for cluster in (lab.directory.cluster_yaml().parse({}), parsed_spec(lab, "192.0.2.1")):
+        assert (cluster.ports.cluster, cluster.network.encryption) == wanted
+        assert not cluster.network.fit_mtu
+
+
+def parsed_spec(lab: Rig, login: str) -> Spec:
+    return spec.parse(lab.shell.remotes[login].about["spec"], "node.yaml", Spec)
 
 
 @pytest.mark.parametrize(
@@ -142,66 +226,36 @@ def test_public_addresses_get_encryption_unless_the_owner_has_decided(
     network: str, written: str, wanted: object
 ) -> None:
     lab = three(f"eth0 {network}.1/24", f"eth0 {network}.2/24")
-    for remote in lab.shell.remotes.values():
-        remote.about["has_wireguard"] = True
     if written:
         lab.write(written)
     lab.run()
     assert [spec_of(each).get("network") for each in lab.shell.remotes.values()] == [wanted] * 2
 
 
-def test_a_kernel_without_wireguard_is_refused_where_the_owner_demands_it() -> None:
-    lab = three("eth0 192.0.2.1/24")
-    lab.write("network: {encryption: wireguard}")
+@pytest.mark.parametrize("is_restore", [False, True])
+def test_a_public_machine_without_wireguard_is_refused(is_restore: bool) -> None:
+    lab = no_machines()
+    server = lab.rent("server1", "eth0 192.0.2.1/24", has_wireguard=False)
+    if is_restore:
+        a_backup(lab)
+    lab.may_be_open = True
     with pytest.raises(RefusedError, match="server1 has no WireGuard in its kernel: create it"):
         lab.run()
-    assert not any(remote.installed for remote in lab.shell.remotes.values())
+    assert not server.installed
 
 
-def test_a_node_that_is_still_open_is_named() -> None:
-    lab = three("eth0 192.0.2.1/24", "eth0 192.0.2.2/24")
-    lab.shell.is_behind_firewall = False
+@pytest.mark.parametrize(("first", "later"), [("10.0.0", "192.0.2"), ("192.0.2", "10.0.0")])
+def test_no_machine_is_added_whose_traffic_would_be_public_and_plain(
+    first: str, later: str
+) -> None:
+    lab = three(f"eth0 {first}.1/24")
     lab.run()
-    lab.shell.remotes["192.0.2.2"].edit_spec(ports={})
-    lab.said.clear()
-    lab.run()
-    assert "ports: server2 can still be reached from here on port 2377" in lab.said
-    assert not any("answer only" in line for line in lab.said)
-
-
-@pytest.mark.parametrize(
-    ("address", "text"),
-    [
-        pytest.param("eth0 192.0.2.1/24", "security: off", id="it-cannot-be-closed"),
-        pytest.param("eth1 10.0.0.1/24, eth0 192.0.2.1/24", "", id="it-has-a-public-one-too"),
-    ],
-)
-def test_with_a_list_of_two_columns_the_firewall_is_checked(address: str, text: str) -> None:
-    lab = three(address)
-    lab.write(text)
-    lab.shell.is_behind_firewall = False
-    with pytest.raises(RefusedError, match="server1 can be reached from here on port 2377"):
+    lab.omit("network")
+    worker = lab.rent("worker1", f"eth0 {later}.2/24")
+    lab.may_be_open = True
+    with pytest.raises(RefusedError, match="worker1 would cross public addresses unencrypted"):
         lab.run()
-    assert lab.shell.probed == ["192.0.2.1"]
-
-
-def test_at_home_bootstrap_goes_on_and_says_who_reaches_the_ports() -> None:
-    lab = three("eth0 192.168.1.5/24")
-    lab.shell.is_behind_firewall = False
-    lab.run()
-    assert spec_of(lab.shell.remotes["192.168.1.5"])["address"] == "192.168.1.0/24"
-    assert any(line.startswith("server1: the cluster's ports are open to") for line in lab.said)
-
-
-@pytest.mark.parametrize("network", ["192.168.1", "192.0.2"])
-def test_advice_on_the_network_is_not_repeated_for_a_later_machine(network: str) -> None:
-    lab = three(f"eth0 {network}.5/24")
-    lab.shell.is_behind_firewall = False
-    advice = ("the cluster's ports are open", "not encrypted between")
-    lab.run()
-    lab.rent("worker1", f"eth0 {network}.6/24")
-    lab.run()
-    assert sum(words in line for line in lab.said for words in advice) == 1
+    assert not worker.installed
 
 
 # -- who gets the cluster's key
