@@ -45,6 +45,7 @@ _ALIGNED_CELL = re.compile(r"\S+(?: \S+)*")  # two spaces end it
 _HEADING = re.compile(
     r"(?i)(?:(?:public|private|internal|external) (?=ip|net|addr)|ip (?=addr))*\S+"
 )
+_NETWORK_NAME = re.compile(r"(?<=[0-9]) \([^()]*\)")  # hcloud prints it after an address
 _PROVIDER_ID = re.compile("[0-9]{5,}")
 _DOMAIN_NAME = re.compile(r"([\w-]+\.)+[a-z]{2,}")
 _NOT_OF_THE_MACHINE = re.compile(r"gateway|\bgw\b|mask|dns|name ?server", re.IGNORECASE)
@@ -284,7 +285,7 @@ def _is_name_login_address(cells: Sequence[Cell]) -> bool:
 
 def _words(line: str) -> list[str]:
     """Return the cells of a line that are not empty."""
-    code = line.partition("#")[0].strip()
+    code = _NETWORK_NAME.sub("", line.partition("#")[0]).strip()
     first_cell = _FIRST_CELL.match(code)
     whole_line_quoted = re.fullmatch(r'"[\w-]+([,;])[^"]*"', code)
     separated = first_cell or whole_line_quoted

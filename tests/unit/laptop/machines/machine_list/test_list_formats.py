@@ -133,6 +133,13 @@ def test_every_format_gives_the_same_machines(case: str) -> None:
 
 
 RESULTS = {
+    "hcloud-columns-without-header": (
+        aligned(
+            "server1|192.0.2.1|10.0.0.1 (net)", "web|192.0.2.2|10.0.0.2 (my net)", "db|192.0.2.3|-"
+        ),
+        "server1 192.0.2.1 10.0.0.1 server; web 192.0.2.2 10.0.0.2 worker; "
+        "db 192.0.2.3 192.0.2.3 worker",
+    ),
     "ansible-ini": (
         "[managers]\nmanager1 ansible_host=192.0.2.11 ansible_user=ubuntu\n[workers]\n"
         "worker1 ansible_host=192.0.2.21 ansible_user=ubuntu\n"
