@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import os
 import socket
 import threading
 from collections.abc import Callable
@@ -12,13 +14,29 @@ from nodeagent.machine.protocols import Clock
 
 ADDRESS = "127.0.0.1"
 RETRY_S = 0.2  # after a failed accept, for example with too many open files
+PROBE_TIMEOUT_S = 1.0
 
 Connection: TypeAlias = socket.socket
+
+
+def _is_answered(port: int) -> bool:
+    """Whether a client of `localhost` reaches something on this port.
+
+    A successful `bind` does not show that the port is free. macOS binds 127.0.0.1 beside a listener
+    on all addresses, and a listener on ::1 or a port that Docker only redirects is no conflict.
+    """
+    for address in (ADDRESS, "::1"):
+        with contextlib.suppress(OSError):
+            socket.create_connection((address, port), PROBE_TIMEOUT_S).close()
+            return True
+    return False
 
 
 class LocalListener:
     def __init__(self, port: int) -> None:
         """Listen on this port, or on a free one for 0; raises OSError."""
+        if port and _is_answered(port):
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         self._socket = socket.create_server((ADDRESS, port))
         self.port: int = self._socket.getsockname()[1]
 

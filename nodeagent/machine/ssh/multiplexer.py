@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from typing import IO, Any
 
-from nodeagent.machine.ssh.remote_programs import ask_running_engine, read_text
+from nodeagent.machine.ssh.remote_programs import ask_running_engine, list_interfaces, read_text
 
 # The kinds of frames.
 HELLO = 0  # the node's first frame: {"ports": […]} with the TCP ports that listen, or {"error": …}
@@ -211,6 +211,16 @@ def serve_container(container_id: str, port: int) -> None:
     os._exit(0)
 
 
+def _own_addresses(networks: "dict[str, Any]") -> "list[str]":
+    """Return a container's IPv4 addresses, with the one for published ports last."""
+    if "host" in networks:
+        found = [address.partition("/")[0] for name, address in list_interfaces() if name != "lo"]
+    else:
+        names = sorted(networks, key=lambda name: name == "ingress")
+        found = [networks[name].get("IPAddress") for name in names]
+    return [address for address in found if address]
+
+
 class _Container:
     """Creating it moves this thread, and those that it starts, into the container's network."""
 
@@ -220,9 +230,7 @@ class _Container:
         if not details or not details["State"]["Running"]:
             raise OSError("its container is not running")
         self._process = f"/proc/{details['State']['Pid']}"
-        networks = (details["NetworkSettings"].get("Networks") or {}).values()
-        own_addresses = [each["IPAddress"] for each in networks if each.get("IPAddress")]
-        self._addresses = ["127.0.0.1", "::1", *own_addresses]
+        self._addresses = _own_addresses(details["NetworkSettings"].get("Networks") or {})
         with open(f"{self._process}/ns/net", "rb") as namespace:
             self._namespace = os.fstat(namespace.fileno()).st_ino
             if self._namespace != os.stat("/proc/self/ns/net").st_ino:
@@ -248,14 +256,25 @@ class _Container:
         return sorted(ports)
 
     def connect(self, port: int) -> socket.socket:
-        """Try the loopback addresses, and then the container's own; raises the first error."""
-        errors = []
-        for address in self._addresses:
-            try:
-                connection = socket.create_connection((address, port), CONNECT_TIMEOUT_S)
-            except OSError as error:
-                errors.append(error)
-            else:
-                connection.settimeout(None)
-                return connection
-        raise errors[0]
+        """Connect to one of the container's own addresses; raises OSError.
+
+        A program may trust its loopback, as PostgreSQL does. So that is used only if the port was
+        open before, and every other address has refused the connection.
+        """
+        was_listening = port in self.listening_ports()
+        try:
+            return _connect_to_first(self._addresses, port)
+        except ConnectionRefusedError:
+            if not was_listening:
+                raise
+        return _connect_to_first(["127.0.0.1", "::1"], port)
+
+
+def _connect_to_first(addresses: "list[str]", port: int) -> socket.socket:
+    """Raises ConnectionRefusedError if all addresses refuse, and any other error at once."""
+    for address in addresses:
+        with contextlib.suppress(ConnectionRefusedError):
+            connection = socket.create_connection((address, port), CONNECT_TIMEOUT_S)
+            connection.settimeout(None)
+            return connection
+    raise ConnectionRefusedError

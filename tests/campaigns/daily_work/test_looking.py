@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter, defaultdict
+from dataclasses import replace
 from typing import Any
 
 import psutil
@@ -79,7 +80,7 @@ services:
   journald: {<<: *service, logging: {driver: journald}}
   without-any-log: {<<: *service, logging: {driver: none}}
 """
-PSQL = "psql --host 127.0.0.1 --port 15432 --username shop -At --command"
+PSQL = "PGPASSWORD=hush psql --host 127.0.0.1 --port 15432 --username shop -At --command"
 
 
 @pytest.fixture(scope="module")
@@ -162,7 +163,7 @@ def assert_complete(follower: Background, owner: Owner) -> None:
 def test_the_page_as_it_is_printed(shop):
     laptop = shop.laptop
     started: list[Background] = []
-    reader = Reader(laptop, [], 0)
+    reader = Reader(replace(laptop, typed_before="export PGPASSWORD=hush\n"), [], 0)
     for step in pages.steps(pages.DOCS / "applications.md"):
         if isinstance(step, pages.File):
             (laptop.home / step.name).write_text(step.text)
@@ -235,6 +236,12 @@ def test_a_tunnel_to_the_loopback_carries_large_files_at_once(shop):
 def test_a_tunnel_that_cannot_work_says_why(shop, command, sentence, exit_code):
     said = shop.laptop.type(f"timeout 120 {command}")
     assert re.fullmatch(f"nodeagent: {sentence}\nexit {exit_code}", said), said
+
+
+@pytest.mark.usefixtures("tunnel")
+def test_the_database_asks_for_its_password(shop):
+    said = shop.laptop.type(f"{PSQL.replace('hush', 'wrong')} 'SELECT 1'")
+    assert "password authentication failed" in said
 
 
 def test_a_second_release(shop, follower, tunnel):

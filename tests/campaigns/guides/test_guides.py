@@ -109,7 +109,9 @@ def test_the_database_is_reached_only_through_the_tunnel(
 ) -> None:
     assert not owner["server1"].sh("ss -Hltn sport = :5432")
     with tunnel(from_compose):
-        assert str(ROWS) in owner.laptop.must(from_compose.left.pop(0).text).split()
+        psql = from_compose.left.pop(0).text
+        assert "no password supplied" in owner.laptop.type(f"{psql.strip()} --no-password")
+        assert str(ROWS) in owner.laptop.must(f"PGPASSWORD=the-shops-password {psql}").split()
     assert "shop_db" in owner.laptop.must(pages.printed("from-compose.md", "nodeagent ps"))
 
 

@@ -6,10 +6,12 @@ import contextlib
 import errno
 import os
 import queue
+import select
 import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -18,6 +20,7 @@ from nodeagent.core.errors import Exit
 from nodeagent.machine.network.local_listener import LocalListener
 
 TIMEOUT_S = 60
+TASK_ADDRESS = "127.0.0.2"  # a stand-in for its address in the stack's network
 
 
 class Service:
@@ -34,7 +37,9 @@ class Service:
     def start(self, node):
         self.process = self.stack.enter_context(subprocess.Popen("cat", stdin=subprocess.PIPE))
         state = {"Running": True, "Pid": self.process.pid}
-        self.engines[node].add(self.swarm.task(self.spec, node), State=state)
+        networks = {"Networks": {"shop_default": {"IPAddress": TASK_ADDRESS}}}
+        task = self.swarm.task(self.spec, node)
+        self.engines[node].add(task, State=state, NetworkSettings=networks)
 
     def stop(self):
         self.process.kill()
@@ -136,6 +141,24 @@ def test_a_port_that_closes_is_reported_once(db, capfd, connect):
     assert [read_all(connect()) for _ in range(2)] == [b"", b""]
     sentence = f"nodeagent: nothing listens on port {db.port} in db on worker1\n"
     assert capfd.readouterr().err == sentence
+
+
+def test_the_loopback_is_used_only_if_the_program_listens_nowhere_else(db, connect):
+    connect()
+    assert db.accept().getsockname()[0] == "127.0.0.1"
+    beside = db.stack.enter_context(socket.create_server((TASK_ADDRESS, db.port)))
+    db.listener, loopback = beside, db.listener
+    beside.settimeout(TIMEOUT_S)
+    connect()
+    assert db.accept().getsockname()[0] == TASK_ADDRESS
+    assert select.select([loopback], [], [], 0)[0] == []
+
+
+def test_a_port_that_answers_is_not_taken_even_if_it_can_be_bound(monkeypatch):
+    """SO_REUSEPORT is a stand-in for macOS, where SO_REUSEADDR allows the second `bind`."""
+    monkeypatch.setattr(socket, "create_server", partial(socket.create_server, reuse_port=True))
+    with socket.create_server(("127.0.0.1", 0)) as local, pytest.raises(OSError, match="in use"):
+        LocalListener(local.getsockname()[1])
 
 
 def refusal(capfd, exit_code, *words):
