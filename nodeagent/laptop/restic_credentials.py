@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from pathlib import Path
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, Problem, SpecError
+from nodeagent.laptop.deploy.read.variables import read_env_file, read_text
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE, parse_variables
+from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE, dump_variables
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec import document
@@ -21,6 +24,16 @@ from nodeagent.spec.keys import Cluster
 DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
 TRY_SCRIPT = f"exec {paths.LAUNCHER} try-storage"  # the address may have a password, too
 PUT_SCRIPT = f'exec {paths.LAUNCHER} consul kv put "$1" -'
+_SAME_IN_A_SHELL = re.compile(
+    r"""[ \t]* (?: \#.*
+      | (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*) =
+        (?P<value> '[^']*(?<!\\)'
+                 | "(?:[^"\\$`]|\\["\\$])*"
+                 | (?:[^\s'"\\$`~;&|<>(){}]|(?<![=:])~)+ )
+        (?:[ \t]*|[ \t]*[ ]\#.*)
+      | (?:export[ \t]+)? [A-Za-z_][A-Za-z0-9_]*= [ \t]* )?""",
+    re.VERBOSE,
+)
 
 
 def read_credentials(directory: ClusterDirectory) -> Credentials:
@@ -34,9 +47,29 @@ def read_credentials(directory: ClusterDirectory) -> Credentials:
         message = f"these files have more than {MAX_CHARACTERS} characters"
         hint = "give other names to those that restic does not need"
         raise SpecError((Problem(f"{directory.path}/{PREFIX}*", None, "", message, hint),))
-    variables_file = str(directory.path / VARIABLES_FILE)
-    parse_variables(files.get(VARIABLES_FILE, ""), variables_file)
+    if VARIABLES_FILE in files:
+        files[VARIABLES_FILE] = _stored_variables(directory.path / VARIABLES_FILE)
     return Credentials(files)
+
+
+def _stored_variables(path: Path) -> str:
+    """Read restic.env like any env file, and return the form that nodes read; raises SpecError.
+
+    A restore with restic alone reads the file with a shell, which must get the same values.
+    """
+    problems = []
+    for number, line in enumerate(read_text(path).split("\n"), start=1):
+        found = _SAME_IN_A_SHELL.fullmatch(line)
+        if found is None or not (found["value"] or "").isprintable():
+            message = "a shell would read this line differently"
+            problems.append(Problem(str(path), number, "", message, "write: NAME='value'"))
+        elif (found["name"] or "").startswith(("RESTIC_PASSWORD", "RESTIC_REPOSITORY")):
+            message = "nodeagent sets it, from secrets.json and backups.volumes.repository"
+            problems.append(Problem(str(path), number, found["name"], message, "remove this line"))
+    variables = {} if problems else read_env_file(path, {}, problems)
+    if problems:
+        raise SpecError(tuple(problems))
+    return dump_variables(variables)
 
 
 def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> bool:

@@ -456,6 +456,8 @@ class FileStatus:
     gid: int
     used_space_percent: int  # of what users other than root may use
     used_inodes_percent: int
+    device: int = 0
+    file_system: str = ""  # its type, such as tmpfs
 
 
 @frozen_dataclass

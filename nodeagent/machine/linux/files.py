@@ -176,15 +176,17 @@ class LocalFiles:
             return run("stat", *options, "--", str(path), timeout_s=STATUS_TIMEOUT_S).split()
 
         try:
-            mode, uid, gid = stat_fields("--dereference", "--format=%f %u %g")
-            counts = stat_fields("--file-system", "--format=%b %f %a %c %d")
-            blocks, free, available, inodes, free_inodes = map(int, counts)
+            mode, uid, gid, device = stat_fields("--dereference", "--format=%f %u %g %d")
+            fields = stat_fields("--file-system", "--format=%b %f %a %c %d %T")
+            blocks, free, available, inodes, free_inodes = map(int, fields[:5])
             return FileStatus(
                 mode=int(mode, 16),
                 uid=int(uid),
                 gid=int(gid),
                 used_space_percent=100 * (blocks - free) // max(blocks - free + available, 1),
                 used_inodes_percent=100 * (inodes - free_inodes) // max(inodes, 1),
+                device=int(device),
+                file_system=" ".join(fields[5:]),
             )
         except ValueError as error:
             raise HostError("inspect", str(path), f"unclear: {error!r}") from error

@@ -325,6 +325,7 @@ class Chooser:
         in_time = [each for each in named or candidates if each.taken_at <= self._end]
         ambiguities = [] if self.selection.is_exact else list(map(Ambiguity, self.stored.problems))
         ambiguities += self._future(run, own)
+        ambiguities += self._inconsistent(run, in_time)
         for backup in run.backups.values():
             is_in_use = backup.repository == restore.repository
             ambiguities += self._other_volumes(backup, in_time, is_in_use=is_in_use)
@@ -440,6 +441,16 @@ class Chooser:
         other = self._best_run(past, run.backups, run.repository)
         reason = f"the newest backup of {name} is dated {format_time(run.taken_at)}, in the future"
         yield Ambiguity(reason, instead=other.backups[name] if other else None)
+
+    def _inconsistent(self, run: Run, backups: Sequence[VolumeBackup]) -> Iterator[Ambiguity]:
+        """The alternative is the last consistent run of the same volumes, however old it is."""
+        if self.selection.is_exact or run.is_consistent:
+            return
+        name = min(name for name, each in run.backups.items() if each.consistency == "inconsistent")
+        own = runs([each for each in backups if each.repository == run.repository])
+        own = [each for each in own if each.is_consistent and each.directories == run.directories]
+        reason = f"{name} was copied while it was being written to, and may be damaged"
+        yield Ambiguity(reason, instead=own[-1].backups[name] if own else None)
 
     def _other_volumes(
         self, chosen: VolumeBackup, backups: Sequence[VolumeBackup], *, is_in_use: bool

@@ -19,7 +19,7 @@ from dataclasses import field, replace
 from pathlib import Path
 from typing import get_args
 
-from nodeagent.core.errors import HostError, Problem, RefusedError, Secret, SpecError
+from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, address_below
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password, taken_at
@@ -164,12 +164,8 @@ def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:
 
 
 def with_credentials(address: str, credentials: Mapping[str, str]) -> Restic:
-    """Return the storage at an address, for `repository_below`; raises HostError."""
-    try:
-        text = credentials.get(VARIABLES_FILE, "")
-        variables = parse_variables(text, VARIABLES_FILE)
-    except SpecError as error:
-        raise HostError("read", "the credentials", error.message) from error
+    """Return the storage at an address, for `repository_below`."""
+    variables = load_variables(credentials.get(VARIABLES_FILE, ""))
     return Restic(address, Secret(""), variables, credentials)
 
 
@@ -273,18 +269,12 @@ def repositories_named(stored: StoredBackups) -> set[str]:
 # -- Credentials
 
 
-def parse_variables(text: str, file: str) -> dict[str, Secret]:
-    """Parse the NAME=VALUE lines of restic.env; raises SpecError, which never shows a value."""
-    variables = {}
-    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
-        if not line or line.startswith("#"):
-            continue
-        assignment = _ASSIGNMENT.fullmatch(line)
-        if assignment is None:
-            raise SpecError((Problem(file, number, "", "this line is not of the form NAME=VALUE"),))
-        name = assignment[1]
-        if name.startswith(("RESTIC_PASSWORD", "RESTIC_REPOSITORY")):
-            message = "nodeagent sets it, from secrets.json and backups.volumes.repository"
-            raise SpecError((Problem(file, number, name, message, "remove this line"),))
-        variables[name] = Secret(assignment[3])
-    return variables
+def dump_variables(variables: Mapping[str, str]) -> str:
+    """Return restic.env as the cluster stores it: each value is literal, and on one line."""
+    return "".join(f'{name}="{value}"\n' for name, value in variables.items())
+
+
+def load_variables(stored: str) -> dict[str, Secret]:
+    """Earlier releases stored comments and values without quotes, too."""
+    lines = map(_ASSIGNMENT.fullmatch, map(str.strip, stored.splitlines()))
+    return {found[1]: Secret(found[3]) for found in lines if found}

@@ -16,6 +16,7 @@ from nodeagent.agent.features.cluster_backups import retention
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.steps.swarm_mode import data_root
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed, HostError, RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S, MIB
@@ -41,6 +42,7 @@ PARTS = 30  # the daily check reads one of this many parts of a repository's dat
 RETRY_S = HOUR_S  # for the daily maintenance, if the storage is unreachable
 MAX_ERROR_CHARACTERS = 400
 MIN_CACHE_BYTES = 256 * MIB  # with less free space, restic writes nothing to the disk
+_BACKEND = re.compile(r"[a-z0-9]+:")  # restic takes any other address for a directory
 # How the kernel, SFTP, rest-server, S3 and similar services report full storage.
 _FULL = re.compile(r"(?i)no space left|quota|insufficient storage|storage ?full|cap exceeded")
 # `restic check` ends with "contains errors" even if it merely failed to download a file. In that
@@ -83,6 +85,23 @@ def _storage_for(
     key = contents.encryption_key(keys, host.pki)
     restic = restic_for(spec, host, credentials)
     return Storage(restic, keys, lambda path: contents.read(LocalBackupTools(), path, key))
+
+
+def require_other_disk(host: Host, address: str) -> None:
+    """Raise HostError for a directory that would be lost with the data that it is to protect.
+
+    A restore does not call this, so that backups which are already there can still be used.
+    """
+    directory = address.removeprefix("local:")
+    if directory == address and _BACKEND.match(address):
+        return
+    path = Path("/", directory)
+    found = next(filter(None, map(host.files.status, (path, *path.parents))), None)
+    own = filter(None, map(host.files.status, (Path("/"), data_root(host))))
+    if found and (found.file_system == "tmpfs" or found.device in {each.device for each in own}):
+        cause = f"it is on the machine that it should protect, {host.network.hostname()}"
+        hint = "mount shared storage there, or set backups.volumes.repository to S3 or SFTP"
+        raise HostError("keep backups in", str(path), cause, hint)
 
 
 def prepare(host: Host, restic: Restic) -> None:
@@ -130,6 +149,7 @@ def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str)
     if spec.rehearsal:
         restic.try_reading()
         return
+    require_other_disk(host, address)
     prepare(host, restic)
     restic.try_writing()
 
@@ -141,6 +161,7 @@ def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
     """
     opened = open_storage(spec, host)
     restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
+    require_other_disk(host, opened.restic.address)
     prepare(host, restic)
     stored = opened.read_cluster(is_complete=False).cluster
     if not any(each.name == file.name for each in stored):

@@ -142,6 +142,7 @@ class VolumeJob:
             return True
         self._reserve_space(grant)
         restic = self._restic(grant.repository, grant.password, grant)
+        repositories.require_other_disk(self.host, restic.address)
         repositories.prepare(self.host, restic)
         self._update(maintenance=self.report.maintenance.continued_for(restic.address, now))
         if self.report.problem == "full":

@@ -28,8 +28,7 @@ def snapshot(day_and_hour: str, *tags: str, volume: str = "db") -> Snapshot:
     [
         pytest.param([snapshot("10T11", "dump")], "", "10T11", id="the newest"),
         pytest.param([snapshot("10T11")], "", "10T10", id="a consistent one before a newer one"),
-        pytest.param([snapshot("12T10")], "", "12T10", id="but not if that is days newer"),
-        pytest.param([snapshot("10T11")], "2026-12-10T11:00:00", "10T11", id="or is named"),
+        pytest.param([snapshot("10T11")], "2026-12-10T11:00:00", "10T11", id="unless named"),
         pytest.param([snapshot("10T11", "consistent")], "2026-12-10T10:59", "10T10", id="--at"),
     ],
 )
@@ -122,6 +121,16 @@ def test_each_printed_command_selects_the_backup_that_it_describes() -> None:
     assert [backup.snapshot_id for backup in taken] == ["10T11", "10T12"]
     for option, backup in zip(options, taken, strict=True):
         assert format_time(backup.taken_at) in option.purpose
+
+
+@pytest.mark.parametrize("older", [[], ["10T10"]], ids=["alone", "days after a consistent one"])
+def test_an_inconsistent_backup_is_restored_only_on_request(older) -> None:
+    snapshots = [*(snapshot(each, "consistent") for each in older), snapshot("12T10")]
+    chooser, chosen = choose_db(snapshots)
+    assert "may be damaged" in chosen.ambiguities[0].reason
+    taken = [choose_db(snapshots, option.selection)[1] for option in chooser.options([chosen])]
+    assert [each.backups[0].snapshot_id for each in taken] == [*older, "12T10"]
+    assert not any(each.ambiguities for each in taken)
 
 
 def test_a_newer_backup_that_is_skipped_comes_with_its_command() -> None:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.agent.features.volume_backups import local_volumes
-from nodeagent.core.errors import SpecError
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
 from nodeagent.shared.backups.backup_volumes import is_source_of
-from nodeagent.shared.backups.storage import parse_variables
+from nodeagent.shared.backups.storage import load_variables
 from nodeagent.shared.records.volume_records import VolumeState
 from nodeagent.shared.volumes.mounts import BINDS_LABEL, DISPOSABLE_LABEL, NOTHING_SHARED
 
@@ -82,13 +81,10 @@ def test_each_machine_has_a_directory_below_the_address(address: str, below: str
     assert address_below(address, "w") == below
 
 
-def test_credentials_are_read_as_people_write_them_and_never_shown() -> None:
-    variables = parse_variables("# S3\nexport A='x y'\r\n\nB = \"a=b\"\nC=\n", "restic.env")
+def test_credentials_are_read_as_earlier_releases_have_stored_them() -> None:
+    variables = load_variables("# S3\nexport A='x y'\r\n\nB = \"a=b\"\nC=\n")
     assert {name: value.reveal() for name, value in variables.items()} == {
         "A": "x y",
         "B": "a=b",
         "C": "",
     }
-    for line in ("hunter2", "RESTIC_PASSWORD=hunter2"):
-        with pytest.raises(SpecError, match=r"^restic.env:2: (?!.*hunter2)"):
-            parse_variables(f"A=1\n{line}\n", "restic.env")

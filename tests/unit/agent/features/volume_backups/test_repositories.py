@@ -5,6 +5,7 @@ The errors are those of the real restic, which the campaign `volume_failures` ru
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import IO
 
@@ -13,6 +14,7 @@ import pytest
 from nodeagent.agent.features.volume_backups import repositories
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.quantities import HOUR_S
+from nodeagent.machine.model import FileStatus
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import NoRepository, Restic
 from nodeagent.machine.volumes.restic_process import Call, ResticOutcome
@@ -22,6 +24,7 @@ from tests.unit.clusters.native import ready_cluster
 
 NOT_THERE = "Fatal: unable to open config file: Stat: stat /r/config: no such file or directory"
 REFUSED = "Fatal: unable to open config file: unexpected HTTP response (403): 403 Forbidden"
+DIRECTORY = FileStatus(mode=0o40755, uid=0, gid=0, used_space_percent=1, used_inodes_percent=1)
 
 
 @dataclass
@@ -159,3 +162,26 @@ def test_a_cluster_removes_no_backup_of_another() -> None:
     ]
     expired = repositories.expired_of_cluster(backups, "restored", 3600, NOW)
     assert {each.split()[0] for each in expired} == {"restored"}
+
+
+@pytest.mark.parametrize(
+    ("address", "is_refused"),
+    [
+        ("/root/backups/not/yet", True),
+        ("local:/root/backups", True),
+        ("backups", True),
+        ("/var/lib/docker/backups", True),
+        ("/run/backups", True),
+        ("/mnt/shared/demo", False),
+        ("sftp:backup:/root/backups", False),
+    ],
+)
+def test_a_directory_on_the_node_itself_is_refused(host, monkeypatch, address, is_refused):
+    mounts = {"/": "ext4", "/var/lib/docker": "xfs", "/run": "tmpfs", "/mnt/shared": "nfs"}
+    found = {
+        path: replace(DIRECTORY, device=device, file_system=kind)
+        for device, (path, kind) in enumerate(mounts.items())
+    }
+    monkeypatch.setattr(host.files, "status", lambda path: found.get(str(path)))
+    with pytest.raises(HostError, match="should protect") if is_refused else nullcontext():
+        repositories.require_other_disk(host, address)
