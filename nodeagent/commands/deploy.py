@@ -13,11 +13,15 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from nodeagent.laptop.deploy.read.project import Project
     from nodeagent.laptop.deploy.specs import StackSpecs
     from nodeagent.laptop.ssh.cluster import RemoteCluster
+    from nodeagent.machine.protocols import Files
 
 TIMEOUT_S = 600.0
 
@@ -104,8 +108,30 @@ def run(arguments: argparse.Namespace) -> int:
         print(override_file(project, str(arguments.directory)), end="")
     else:
         cluster = open_cluster(arguments.directory)
-        _deploy(cluster, translate(project), project.former_name or "", arguments)
+        stack = translate(project)
+        if not arguments.plan:
+            _ignore_secret_files(project, cluster.directory.files, cluster.say)
+        _deploy(cluster, stack, project.former_name or "", arguments)
     return Exit.OK
+
+
+def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], None]) -> None:
+    """Files outside the project and the working directory are not in the user's repository."""
+    from nodeagent.laptop.ignore_files import keep_out_of_git, keep_out_of_images
+
+    base = project.paths[0].parent
+    paths = [Path(os.path.abspath(path)) for path in project.secret_files]
+    others = [path for path in paths if not path.is_relative_to(os.path.abspath(base))]
+    changed = []
+    try:
+        changed += keep_out_of_git(files, paths, base) + keep_out_of_git(files, others, Path())
+        changed += keep_out_of_images(files, paths, base)
+        changed += keep_out_of_images(files, others, Path())
+    except HostError as error:  # such as a checkout that is mounted read-only
+        say(f"The stack's secrets are not ignored by git and Docker: {error}")
+    if changed:
+        names = " and ".join(os.path.relpath(file) for file in changed)
+        say(f"Added the files with the stack's secrets to {names}.")
 
 
 def _deploy(

@@ -7,8 +7,10 @@ through git, except for the files that contain keys.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
+import os
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
@@ -17,8 +19,9 @@ from typing import Any
 
 import yaml
 
-from nodeagent.core.errors import RefusedError, SpecError, UsageError
+from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop import ignore_files
 from nodeagent.laptop.directory.fingerprints import (
     Fingerprints,
     dump_fingerprints,
@@ -162,6 +165,10 @@ class ClusterDirectory:
     def command(self, subcommand: str, *words: str) -> str:
         """Return the command line that the user types to run a subcommand for this cluster."""
         return shlex.join(["nodeagent", subcommand, str(self.path), *words])
+
+    def docker_command(self, *words: str, node: str = "") -> str:
+        """Return the command line that runs Docker's client on a node, by default a server."""
+        return self.command("ssh", *([node] if node else []), "--", "docker", *words)
 
     @property
     def machines_file(self) -> Path:
@@ -351,18 +358,17 @@ class ClusterDirectory:
         ordered = sorted(targets, key=lambda target: target.role)
         self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
 
-    def ignore_keys_in_git(self) -> None:
-        """Add the files that hold keys, and ssh's copy of old ones, to .gitignore."""
-        file = self.path / ".gitignore"
-        lines = (self.files.read(file) or "").splitlines()
-        missing = [pattern for pattern in FILES_WITH_KEYS if pattern not in lines]
-        if missing:
-            missing.insert(0, "# These hold the cluster's keys.")
-        if _OLD_KNOWN_HOSTS not in lines:
-            missing += ["# ssh-keygen -R leaves this.", _OLD_KNOWN_HOSTS]
-        if missing:
-            lines += missing
-            self.files.write(file, "\n".join(lines) + "\n", 0o644)
+    def ignore_keys(self) -> None:
+        """Keep the keys out of git, and the directory out of images that are built around it."""
+        file = self.path / ignore_files.GITIGNORE
+        ignore_files.append(self.files, file, FILES_WITH_KEYS)
+        ignore_files.append(self.files, file, [_OLD_KNOWN_HOSTS], "# ssh-keygen -R leaves this.")
+        path = Path(os.path.abspath(self.path))
+        if path == Path.cwd():  # the directory may be the build context itself
+            patterns = [pattern.lstrip("/") for pattern in FILES_WITH_KEYS]
+            ignore_files.append(self.files, path / ignore_files.DOCKERIGNORE, patterns)
+        with contextlib.suppress(HostError):  # the user may not own the directory above
+            ignore_files.keep_out_of_images(self.files, [path], path.parent)
 
 
 def shared_settings(node: Cluster) -> Cluster:

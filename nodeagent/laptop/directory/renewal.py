@@ -43,7 +43,7 @@ def renew_user_data(
     if not is_current or not directory.files.exists(worker_file):
         for_workers = fetch_user_data(directory, installer, server, "worker")
         texts = {worker_file: directory.with_own_cloud_config(for_workers), **texts}
-    directory.ignore_keys_in_git()
+    directory.ignore_keys()
     notice = _renew_secrets(directory, secrets_in_user_data(for_servers), pki)
     if notice:
         installer.say(notice)
@@ -103,7 +103,7 @@ def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> 
     own_keys = _parse(own_text or "", pki)
     if own_keys is not None and own_keys.cluster_key != servers_keys.cluster_key:
         raise directory.other_key_error()
-    directory.ignore_keys_in_git()
+    directory.ignore_keys()
     directory.record_fingerprints(fingerprints_of_secrets(servers_text))
     notice = ""
     if own_text is not None and own_keys is None:

@@ -341,7 +341,7 @@ class Pusher:
                 f"The cluster {action} new credentials: {', '.join(credentials.files)}"
             )
             if not is_plan:
-                self.cluster.directory.ignore_keys_in_git()
+                self.cluster.directory.ignore_keys()
                 restic_credentials.store(credentials, rollout.cluster, self.cluster.shell, server)
         return are_new
 

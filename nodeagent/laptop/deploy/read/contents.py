@@ -57,6 +57,7 @@ def _fold(service: Node, files_key: str, key: str, outer: Mapping[str, str]) -> 
         except SpecError as error:
             problems += problems_at(entry, error, "")
             continue
+        entry.scope.use.env_files[path] = variables
         entry.scope.counter.add()
         for name, value in variables.items():
             entry.scope.counter.add(value)

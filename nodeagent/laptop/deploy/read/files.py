@@ -11,6 +11,7 @@ from typing import Any
 
 from nodeagent.core.errors import Problem, UsageError
 from nodeagent.core.file_limits import MAX_BYTES
+from nodeagent.core.redaction import is_secret_name, redact
 from nodeagent.laptop.deploy.read import defaults, values
 from nodeagent.laptop.deploy.read.contents import read_content, with_env_files
 from nodeagent.laptop.deploy.read.merge import unique_items
@@ -74,7 +75,24 @@ def read_project(
         notes=[*sources.override_notes(), *(f"{note}." for note in _sorted(output.notes))],
         local_devices=output.local_devices,
         former_name=former_name,
+        secret_files=_secret_files(model, sources.use.env_files),
     )
+
+
+def _secret_files(
+    model: Mapping[str, Any], env_files: Mapping[Path, Mapping[str, str]]
+) -> list[Path]:
+    """Return the files of secrets, and the env files with a secret's value or with a password."""
+    secrets = [each for each in (model.get("secrets") or {}).values() if each]
+    names = {each.get("environment") for each in secrets}
+    return [Path(each["file"]) for each in secrets if each.get("file")] + [
+        path
+        for path, variables in env_files.items()
+        if any(
+            value and (name in names or is_secret_name(name) or redact(value) != value)
+            for name, value in variables.items()
+        )
+    ]
 
 
 # -- The stack's name

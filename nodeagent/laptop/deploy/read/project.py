@@ -47,6 +47,7 @@ class Project:
     local_devices: Mapping[str, str] = field(default_factory=dict)
     #: The name that 0.5.0 chose for these files, if it differs. It ignored COMPOSE_PROJECT_NAME.
     former_name: str | None = None
+    secret_files: Sequence[Path] = ()  # those of secrets, and env files with passwords
 
     def place(self, *keys: str | int) -> Place:
         """Return where a value was last set, or else where its nearest parent was."""

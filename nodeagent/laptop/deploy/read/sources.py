@@ -68,6 +68,7 @@ class Sources:
         origins: dict[str, Path] = {}
         for path in paths:
             own = read_env_file(path, outer, self.problems, variables, self.use)
+            self.use.env_files[path] = own
             variables |= own
             origins |= dict.fromkeys(own, path)
         for name, value in variables.items():

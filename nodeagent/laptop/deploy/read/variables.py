@@ -64,6 +64,7 @@ class VariableUse:
     names: set[str] = field(default_factory=set)
     #: The variables of env files that are derived from DIRECTORY_VARIABLES.
     local_names: set[str] = field(default_factory=lambda: set(DIRECTORY_VARIABLES))
+    env_files: dict[Path, Mapping[str, str]] = field(default_factory=dict, repr=False)
 
     def add(self, text: str) -> None:
         self.names |= _names_in(text)
