@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -89,7 +90,7 @@ def run(arguments: argparse.Namespace) -> int:
     if Path(arguments.name).is_file():
         raise UsageError(
             f"{arguments.name} is a file, and the cluster's name comes first: nodeagent bootstrap "
-            f"demo {arguments.name}"
+            f"demo {shlex.quote(arguments.name)}"
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")

@@ -7,6 +7,7 @@ cluster.
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -100,7 +101,8 @@ def run_new(arguments: argparse.Namespace) -> int:
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "
-        f"nodeagent user-data --secrets {file} passes the required keys to new machines"
+        f"{shlex.join(['nodeagent', 'user-data', '--secrets', str(file)])} passes the required "
+        "keys to new machines"
     )
     return Exit.OK
 

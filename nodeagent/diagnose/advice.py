@@ -36,7 +36,7 @@ def move_away_command(facts: Facts, path: object) -> Fix:
     """
     clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
-    return safe(f"mv -nT {path} {path}.{seconds}")
+    return safe(shlex.join(["mv", "-nT", str(path), f"{path}.{seconds}"]))
 
 
 def with_fixes_of_blocked_steps(verdict: Verdict, facts: Facts) -> Verdict:

@@ -565,8 +565,8 @@ def _ssh_findings(
             fix.insert(0, safe(f"otherwise {start}" if is_quorum_lost else start))
             if not (is_nobody_examined or is_quorum_lost):
                 fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
-                add = f"nodeagent add {directory}"
-                fix += [loses_data(f"{add} {each.name} {each.ssh} --replace") for each in machines]
+                logins = [shlex.join([each.name, each.ssh]) for each in machines]
+                fix += [loses_data(f"nodeagent add {directory} {e} --replace") for e in logins]
         if is_quorum_lost and status == "fail":
             fix[:0] = [
                 safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),

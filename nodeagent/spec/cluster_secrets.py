@@ -22,6 +22,7 @@ import dataclasses
 import hashlib
 import json
 import re
+import shlex
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -358,7 +359,7 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
 
     if files.exists(file):
         message = "others can read or change it; it must be a file of yours or root's with mode 600"
-        hint = f"chmod 600 {file}"
+        hint = shlex.join(["chmod", "600", str(file)])
         if file == paths.SECRETS:
             hint += f"; chown root {file}"
     else:

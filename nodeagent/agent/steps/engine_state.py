@@ -8,6 +8,7 @@ read only when it does not run. engine.py decides from that state alone.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -382,7 +383,8 @@ def plan_network_database_reset(
             "the Engine's network database contains its bridge twice, and it cannot start with "
             "that (moby issue 49291); without that file it can, but your own networks are in it, "
             f"too{names}",
-            fix=f"mv -n {db_path} /root/; systemctl restart docker; docker network create …",
+            fix=f"mv -n {shlex.quote(str(db_path))} /root/; systemctl restart docker; "
+            "docker network create …",
             effect="restarts-engine",
         )
     reason = "the Engine cannot start with it, and it has no networks of yours"

@@ -243,8 +243,8 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
             continue
         finding = Finding(
             cause=f"the disk of {directory} {'is full' if is_full else 'is nearly full'}",
-            evidence=(f"df {directory}: {100 * free / size:.1f} % free",),
-            look=(f"du -xh -d2 {directory} | sort -h | tail",),
+            evidence=(f"df {shlex.quote(directory)}: {100 * free / size:.1f} % free",),
+            look=(f"du -xh -d2 {shlex.quote(directory)} | sort -h | tail",),
             severity="fail" if is_full else "warn",
             explains=BROKEN_WITHOUT_DISK if is_full else (),
         )
@@ -336,7 +336,7 @@ def _check_image_disk(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="the disk with images and containers is not mounted: "
             f"{mount['disk']} at {mount_point}",
-            evidence=(f"systemctl status {mount_point}",),
+            evidence=(f"systemctl status {shlex.quote(mount_point)}",),
             fix=(restarts_engine(f"systemctl start {shlex.quote(mount_point)} && {restart}"),),
             explains=("ag.status", "eng.*", "swarm.containers"),
         )
@@ -352,11 +352,11 @@ def _check_inodes(facts: Facts) -> Iterator[Finding]:
             continue
         is_full = free_share < 0.01
         left = f"{space['free_files']} of {space['files']} are left"
-        percent = f"{100 * free_share:.1f} % free"
+        percent, quoted = f"{100 * free_share:.1f} % free", shlex.quote(directory)
         yield Finding(
             cause=f"the disk of {directory} can hold no more files: {left}",
-            evidence=(f"df -i {directory}: {percent}, and space is not the problem",),
-            look=(f"du -x --inodes -d3 {directory} | sort -n | tail",),
+            evidence=(f"df -i {quoted}: {percent}, and space is not the problem",),
+            look=(f"du -x --inodes -d3 {quoted} | sort -n | tail",),
             severity="fail" if is_full else "warn",
             explains=BROKEN_WITHOUT_DISK if is_full else (),
         )

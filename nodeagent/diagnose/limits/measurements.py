@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import posixpath
 import re
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -701,14 +702,15 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
     size = space.size_bytes
     if container_id and (size, space.files) in context.cached(_node_disk_sizes):
         return
-    usage = Usage(kind="space", limit=size, used=size - space.free_bytes, source=f"df {path}")
+    source = shlex.join(["df", path])
+    usage = Usage(kind="space", limit=size, used=size - space.free_bytes, source=source)
     used_files = space.files - space.free_files
     is_default_shm = bool(container_id) and path.endswith(SHM) and size <= DEFAULT_SHM_BYTES
     if is_near(size - space.free_bytes, size) and space.free_bytes < MAX_FREE_BYTES:
         yield replace(usage, error=find_error(context, "space", container_id))
     elif is_near(used_files, space.files):
         error = find_error(context, "inodes", container_id)
-        source = f"df -i {path}"
+        source = shlex.join(["df", "-i", path])
         yield Usage(kind="inodes", limit=space.files, used=used_files, source=source, error=error)
     elif is_default_shm and (error := find_error(context, "shm", container_id)):
         yield replace(usage, kind="shm", error=error, refused_s_ago=0.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network
 from typing import TypedDict, cast
@@ -185,7 +186,7 @@ def _bring_up_commands(interfaces: Sequence[str]) -> Fixes:
     perhaps the route over which the operator is logged in.
     """
     commands = []
-    for name in interfaces:
+    for name in map(shlex.quote, interfaces):
         commands.append(safe(f"ip link set {name} up"))
         commands.append(safe(f"networkctl reconfigure {name}", comment=f"or ifup --force {name}"))
     return tuple(commands)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address
 from typing import NamedTuple, TypedDict
@@ -261,7 +262,7 @@ def _is_any_in(addresses: Sequence[str], subnet: str) -> bool:
 def _overlap_finding(cause: str, name: str) -> Finding:
     return warning(
         cause=cause,
-        evidence=("ip route", f"docker network inspect {name}", USE_OTHER_SUBNET),
+        evidence=("ip route", f"docker network inspect {shlex.quote(name)}", USE_OTHER_SUBNET),
     )
 
 

@@ -125,7 +125,8 @@ def _check_disks(facts: Facts) -> Iterator[Finding]:
         mount_point = name.removeprefix("mount ")
         if mount_point != name:
             cause = f"the disk at {mount_point} is not mounted any more"
-            yield failure(cause=cause, evidence=(f"findmnt {mount_point}: {error}", IF_INTENDED))
+            evidence = f"findmnt {shlex.quote(mount_point)}: {error}"
+            yield failure(cause=cause, evidence=(evidence, IF_INTENDED))
         else:
             path = shlex.quote(name.partition(" as ")[0].split(" ")[-1])
             is_of_user = " as user " in name

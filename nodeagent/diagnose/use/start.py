@@ -241,7 +241,7 @@ def _broken_program_finding(facts: Facts, program: BrokenProgram) -> Finding:
         problem = f"cannot be run ({' '.join(program['error'].split()[:20])})"
         if program.get("hides") and path.startswith("/usr/local/") and not package:
             evidence = (f"no package has it, and it comes before {program['hides'][0]} in PATH",)
-            fix = (move_away_command(facts, shlex.quote(path)),)
+            fix = (move_away_command(facts, path),)
     return failure(
         cause=f"{NO_START}: {path or name} {problem}",
         evidence=evidence,

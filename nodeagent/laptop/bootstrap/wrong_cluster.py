@@ -55,12 +55,12 @@ def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Ta
     if name in (directory.path.name, directory.path.resolve().name):
         return
     first = min(new_machines, key=lambda machine: machine.role)
-    address = f" {first.address}" if first.has_separate_address else ""
+    address = [first.address] if first.has_separate_address else []
     raise RefusedError(
         f"{directory.path} is the directory of cluster {name}, so these machines would get the "
         f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
         f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
-        f"{directory.command('add')} {first.name} {first.ssh}{address} --role {first.role}"
+        f"{directory.command('add', first.name, first.ssh, *address, '--role', first.role)}"
     )
 
 

@@ -59,7 +59,7 @@ def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirecto
         if file.spec is not None:
             _plan_file(plan, file, file.spec, stored, seen.engine.key)
         elif (file.kind, file.name) in used - stored.keys():
-            create = f"{directory.command('ssh')} -- docker {file.kind} create {file.name} - < FILE"
+            create = directory.docker_command(file.kind, "create", file.name, "-") + " < FILE"
             plan.refusals.append(_missing(file, file.kind, create))
     wanted = {(kind, name) for (kind, _), name in plan.names.items()}
     for file_id, entry in stored.items():
@@ -92,15 +92,14 @@ def _missing(subject: FileSpec | NetworkSpec, kind: str, command: str) -> Refusa
 def _plan_network(
     plan: ObjectPlan, network: NetworkSpec, seen: Observation, directory: ClusterDirectory
 ) -> None:
-    ssh = directory.command("ssh")
     present = next((each for each in seen.engine.networks if each["Name"] == network.name), None)
     if present and present.get("Scope") != "swarm":
         message = f"{network.name} already exists as a {present['Driver']} network of one node"
         advice = "If Compose has left it behind, stop that project, and remove the network:"
-        remove = f"  {directory.command('ssh', seen.server)} -- docker network rm {network.name}"
+        remove = "  " + directory.docker_command("network", "rm", network.name, node=seen.server)
         plan.refusals.append(_refusal(network, message, advice, remove))
     elif network.spec is None:
-        create = f"{ssh} -- docker network create --driver overlay {network.name}"
+        create = directory.docker_command("network", "create", "--driver", "overlay", network.name)
         plan.refusals += [] if present else [_missing(network, "network", create)]
     elif present is None:
         plan.refusals += _refuse_overlaps(network, network.spec, seen.engine.networks)

@@ -108,7 +108,7 @@ def _refuse_modes(
     subject = "these services" if others else "the service"
     advice = [
         f"To remove {subject}, which keeps the volumes, and to deploy again:",
-        f"  {planner.directory.command('ssh')} -- docker service rm {' '.join(problems)}",
+        f"  {planner.directory.docker_command('service', 'rm', *problems)}",
         f"  {shlex.join(planner.command)}",
     ]
     if any(each.volume.service in problems for each in volumes.carries):

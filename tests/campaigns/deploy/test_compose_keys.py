@@ -24,7 +24,7 @@ services:
     mem_limit: 64m
     shm_size: 8m
     tmpfs: ["/scratch:size=1m,mode=750"]
-    environment: {{FORMAT: "{{{{ .Name }}}}"}}
+    environment: {{FORMAT: "{{{{ .Name }}}}", WORD: 'pw{{{{"x"}}}}1'}}
     volumes:
       - ./run.sh:/usr/bin/greet:ro
       - ./key.pem:/etc/key.pem
@@ -63,6 +63,7 @@ def laptop(owner):
         ("web", "greet", "hello"),
         ("web", "cat /etc/key.pem /etc/conf.d/inner/a.conf", "PRIVATE KEY-----\nsetting"),
         ("web", "env", "FORMAT={{ .Name }}"),
+        ("web", "env", 'WORD=pw{{"x"}}1'),
         ("web", "grep /dev/shm /proc/mounts", "nosuid,nodev,noexec,relatime,size=8192k"),
         ("web", "stat -c %a /dev/shm /scratch", "1777\n750"),
         ("web", "ping -c 1 site", "1 packets received"),

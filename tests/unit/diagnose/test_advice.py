@@ -420,3 +420,18 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
 def commands_of(verdict: Verdict) -> list[str]:
     findings = [result.finding for result in verdict.results if result.finding]
     return [str(command) for finding in findings for command in (*finding.fix, *finding.look)]
+
+
+@pytest.mark.parametrize("lack", [{"free_bytes": 0}, {"free_files": 0}])
+def test_a_data_root_stays_one_word(lack: dict[str, int]) -> None:
+    root = "/mnt/Bob's $disk"
+
+    def moved(disks: Any) -> Any:
+        places = dict(disks["places"])
+        places[root] = places.pop("/var/lib/docker") | lack
+        return disks | {"places": places}
+
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", {"host.disks": moved})))
+    findings = [result.finding for result in verdict.results if result.finding]
+    [command] = [each for finding in findings for each in finding.look if "disk" in each]
+    assert root in shlex.split(command)

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from collections.abc import Collection
 
-from nodeagent.laptop.deploy.translate import health_checks, security
+from nodeagent.laptop.deploy.translate import health_checks, security, templates
 from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
 from nodeagent.machine.model import JsonObject
 
@@ -20,12 +20,6 @@ _IMAGE = re.compile(
     r"(?:@(?:sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}))?",
     re.ASCII,
 )
-_SWARM_TEMPLATE = re.compile(r"""\{\{(-?\s*["`]|[^{}]*\.(Service|Node|Task)\b)""")
-_TEMPLATE_FIELDS = {  # swarmkit, template/context.go
-    "Service": ("ID", "Name", "Labels"),
-    "Node": ("ID", "Hostname", "Platform"),
-    "Task": ("ID", "Name", "Slot"),
-}
 
 
 def container_spec(service: Entry, names: Collection[str]) -> JsonObject:
@@ -37,7 +31,7 @@ def container_spec(service: Entry, names: Collection[str]) -> JsonObject:
         Labels=service["labels"].stack_labels(),
         Command=_entrypoint(service),
         Args=service["command"].value,
-        Hostname=_expanded_by_swarm(service["hostname"]) if service["hostname"] else None,
+        Hostname=templates.escaped(service["hostname"]) if service["hostname"] else None,
         Env=sorted(map(_variable, service["environment"])),
         Dir=service["working_dir"].value,
         User=service["user"].value,
@@ -95,19 +89,7 @@ def _entrypoint(service: Entry) -> list[str] | None:
 
 
 def _variable(variable: Entry) -> str:
-    return f"{variable.key}={_expanded_by_swarm(variable)}" if variable.is_set else variable.key
-
-
-def _expanded_by_swarm(entry: Entry) -> str:
-    """Return a text in which a Swarm expands templates. It refuses any other use of `{{`."""
-    text = str(entry.value)
-    if not _SWARM_TEMPLATE.search(text):
-        return text.replace("{{", '{{"{{"}}')
-    for parent, name in re.findall(r"\{\{[^{}\"`]*\.(Service|Node|Task)\.(\w+)", text):
-        if name not in _TEMPLATE_FIELDS[parent]:
-            hint = f".{parent} has {', '.join(_TEMPLATE_FIELDS[parent])}"
-            entry.refuse(f"{entry.label} has a template with an unknown field", hint)
-    return text
+    return f"{variable.key}={templates.escaped(variable)}" if variable.is_set else variable.key
 
 
 def _capabilities(listed: Entry) -> set[str]:

@@ -18,6 +18,7 @@ from nodeagent.laptop.deploy.translate import (
     ports,
     scheduling,
     security,
+    templates,
 )
 from nodeagent.laptop.deploy.translate.container import container_spec
 from nodeagent.laptop.deploy.translate.dependencies import awaited_to_complete, dependencies
@@ -51,6 +52,7 @@ def examine(project: Project) -> tuple[StackSpecs, Findings]:
     root = Entry(project, findings, (), project.model)
     check_keys(root)
     _check_not_empty(root)
+    templates.check_names(root)
     local_directories.refuse_all(root)
     services, local_files = _services(root["services"])
     network_specs = networks.network_specs(root["services"])
