@@ -6,6 +6,7 @@ Each machine has a private cluster address and a public address. The stranger is
 from __future__ import annotations
 
 import contextlib
+import os
 import statistics
 import sys
 import time
@@ -34,7 +35,7 @@ NUMBERS = {"server1": 11, "worker1": 21, "worker2": 22}
 PORTS = port_numbers.cluster_ports(0)["tcp"]
 BOOTSTRAP = "nodeagent bootstrap demo machines.txt"
 CHECK = "host.net.exposure"
-ROUNDS = 3
+ROUNDS = int(os.environ.get("ROUNDS", "3"))
 VNI, CONTAINER = 5000, "10.0.9.100"
 
 #: Runs in a container's network namespace, and notes each word that arrives on UDP port 9.

@@ -61,6 +61,8 @@ def user_data(lab: Lab, release: Path, keys: Path, role: str) -> str:
     """A release's own, by which machines get that release."""
     agent = releases.source(lab, release)
     data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), agent=agent)
+    if release == cluster.release():  # the running cluster's ports are open
+        data["ports"] = {"cluster": "open"}
     (keys / "cluster.yaml").write_text(json.dumps(data))
     words = ("user-data", "--role", role, "--secrets", "secrets.json", "cluster.yaml")
     return ask(release, keys, *words)

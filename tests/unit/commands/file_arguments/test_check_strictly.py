@@ -165,7 +165,7 @@ def test_user_data_that_brings_no_program_says_so(
 ) -> None:
     file = tmp_path / "cluster.yaml"
     keys = "cluster: demo\nservers: 1\naddress: eth1\njoin: [10.10.0.11]\nsecurity: off\n"
-    file.write_text(keys + agent)
+    file.write_text(f"{keys}ports: {{cluster: open}}\n{agent}")
     assert cli.main(["user-data", "--role", "server", str(file)]) == 0
     said = capfd.readouterr()
     assert said.out.startswith("#cloud-config\n")
