@@ -1,4 +1,4 @@
-"""The cluster of the journey `laptop`: a killed push, an earlier release, and lost secrets."""
+"""The cluster of the journey `laptop`: a fault, a killed push, an older release, lost secrets."""
 
 from __future__ import annotations
 
@@ -59,6 +59,20 @@ def client_of_a_service(lab: Lab, owner: Owner) -> Iterator[Machine]:
         client.sh("systemctl stop client; docker rm -f client; docker swarm leave", check=False)
         server.sh("docker service rm one; docker node rm -f cedar", check=False)
         owner.edit("cluster.yaml", "cluster: open", "cluster: closed")
+
+
+def test_a_fault_on_the_worker_is_named_first(owner: Owner) -> None:
+    worker = owner["birch"]
+    owner.laptop.must("nodeagent diagnose demo --wait --timeout 150")
+    worker.sh("systemctl mask --now docker.socket docker.service", timeout_s=90)
+    try:
+        first_paragraph = " ".join(owner.refused("nodeagent diagnose demo").split()[:25])
+        assert "birch" in first_paragraph
+        assert "masked" in first_paragraph
+        assert "Stopped docker" in owner.laptop.must("nodeagent logs demo --unit docker --lines 5")
+    finally:
+        worker.sh("systemctl unmask docker.socket docker.service; systemctl start docker.service")
+    assert "2 of 2 nodes" in owner.laptop.must("nodeagent status demo --wait --timeout 120")
 
 
 def test_an_option_for_all_loses_no_request_although_the_push_is_killed(

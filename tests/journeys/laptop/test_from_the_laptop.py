@@ -10,11 +10,28 @@ from tests.journeys.laptop.conftest import ADDRESSES, DATA_ROOT, OWNERS_SETTINGS
 from tests.journeys.readme.conftest import UNINSTALL
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig.lab import Machine
+from tests.lab.rig import images
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins.reader import Reader
 
 PUSH = "nodeagent push demo"
 OPTIONS = "  options:\n"  # of the Engine, in cluster.yaml
+FAILING_JOB = f"""
+name: shop
+services:
+  migrate:
+    image: {cluster.BOX_IMAGE}
+    command: sh -c 'echo no such column; exit 1'
+    deploy:
+      mode: replicated-job
+      endpoint_mode: dnsrr
+      placement: {{constraints: [node.role==manager]}}
+"""
+CLIENTS_JOB = (
+    "docker service create --detach --no-resolve-image --name witness --mode replicated-job "
+    f"--restart-condition none --constraint node.role==manager {cluster.BOX_IMAGE} false"
+)
 
 
 def roles(server: Machine) -> dict[str, bool]:
@@ -62,18 +79,30 @@ def test_a_bad_option_stops_at_the_first_node(owner: Owner) -> None:
     assert cluster.swarm_nodes(server)[worker.name]["Availability"] == "Active"
 
 
-def test_a_fault_on_the_worker_is_named_first(owner: Owner) -> None:
-    worker = owner["birch"]
+def test_diagnose_finds_all_nodes_healthy(owner: Owner) -> None:
     owner.laptop.must("nodeagent diagnose demo --wait --timeout 150")
-    worker.sh("systemctl mask --now docker.socket docker.service", timeout_s=90)
-    try:
-        first_paragraph = " ".join(owner.refused("nodeagent diagnose demo").split()[:25])
-        assert "birch" in first_paragraph
-        assert "masked" in first_paragraph
-        assert "Stopped docker" in owner.laptop.must("nodeagent logs demo --unit docker --lines 5")
-    finally:
-        worker.sh("systemctl unmask docker.socket docker.service; systemctl start docker.service")
-    assert "2 of 2 nodes" in owner.laptop.must("nodeagent status demo --wait --timeout 120")
+
+
+def test_an_election_does_not_repeat_a_failed_job(owner: Owner, lab: Lab) -> None:
+    """The new leader does repeat a failed job of Docker's client, which shows when to look."""
+    server = owner["alder"]
+
+    def tasks(service: str) -> set[str]:
+        return set(server.sh(f"docker service ps --quiet {service}", check=False).split())
+
+    server.sh(f"curl -sSf {lab.serve(images.box_archive())} | docker load", timeout_s=120)
+    server.sh(CLIENTS_JOB)
+    (owner.laptop.home / "shop.yaml").write_text(FAILING_JOB)
+    assert "no such column" in owner.refused("nodeagent deploy demo shop.yaml")
+    ours, clients = tasks("shop_migrate"), tasks("witness")
+    assert clients
+
+    server.sh("systemctl restart docker", timeout_s=120)
+    wait_until(lambda: tasks("witness") - clients, 120, "the client's job to run again")
+    assert tasks("shop_migrate") <= ours
+    assert "failed" in owner.laptop.must("nodeagent ps demo shop")
+    server.sh("docker service rm witness; docker stack rm shop")
+    owner.laptop.must("nodeagent status demo --wait --timeout 120")
 
 
 @pytest.fixture
