@@ -22,7 +22,17 @@ from nodeagent.diagnose.engine import containers, daemon, daemon_json, data_root
 from nodeagent.diagnose.engine import facts as engine_facts
 from nodeagent.diagnose.host import clock, databases, disks, identity, kernel, memory, packages
 from nodeagent.diagnose.limits import limits
-from nodeagent.diagnose.network import address, dns, exposure, firewall, peers, ports, routes, rules
+from nodeagent.diagnose.network import (
+    address,
+    dns,
+    exposure,
+    firewall,
+    packet_size,
+    peers,
+    ports,
+    routes,
+    rules,
+)
 from nodeagent.diagnose.services import connections, spread, tasks
 from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
@@ -63,6 +73,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     rules.FIREWALL,
     firewall.DROPPED,
     exposure.EXPOSURE,
+    packet_size.NARROW_PATHS,
     peers.PEERS,
     dns.RESOLVER,
     units_facts.UNIT_LOGS,
@@ -200,6 +211,7 @@ CHECKS: tuple[Check, ...] = (
     *ports.CHECKS,
     *firewall.CHECKS,
     *exposure.CHECKS,
+    *packet_size.CHECKS,
     *peers.CHECKS,
     *dns.CHECKS,
     *cloud_init.CHECKS,

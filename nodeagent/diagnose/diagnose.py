@@ -24,6 +24,7 @@ from nodeagent.diagnose.checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import NO_ANSWER, SPEC, Context, collect
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.network.firewall import DROPPED
+from nodeagent.diagnose.network.packet_size import NARROW_PATHS
 from nodeagent.diagnose.services.connections import TROUBLE
 from nodeagent.diagnose.services.tasks import SERVICES
 from nodeagent.machine.model import JsonObject
@@ -44,8 +45,9 @@ def collect_facts(
     """
 
     def is_enough(facts: Facts) -> bool:
-        if facts.unknown.get(DROPPED.name, "").startswith(NO_ANSWER):
-            return False  # a firewall would be the cause of all that has failed so far
+        for source in (DROPPED, NARROW_PATHS):
+            if facts.unknown.get(source.name, "").startswith(NO_ANSWER):
+                return False  # lost packets would be the cause of all that has failed so far
         verdict = diagnose(facts, only=only)
         cause = verdict.root_cause
         lacks_changes = cause is not None and needs_changes(cause) and facts.known(CHANGES) is None

@@ -1,5 +1,7 @@
 """A node's self-test: one container starts, signals its child, resolves a name and reaches a node.
 
+The node also sends the other nodes a packet of full size.
+
 The agent starts it in a transient unit (agent/features/self_test.py), and `bootstrap` runs it over
 SSH. If the container fails, `diagnose` runs it again and finds the cause, so a brief disturbance is
 not reported.
@@ -14,6 +16,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.network.packet_size import find_narrow_paths
 from nodeagent.diagnose.network.peers import known_peers
 from nodeagent.diagnose.use import network
 from nodeagent.machine import polling
@@ -26,7 +29,7 @@ from nodeagent.shared.records.self_test_records import FAILED, Conditions, SelfT
 log = logging.getLogger(__name__)
 
 TIMEOUT_FACTOR = 3.0  # multiplies the probes' timeouts: a new node is busy
-TESTED = ("use.start", "use.network")  # the checks that run the container
+TESTED = ("host.net.size", "use.start", "use.network")  # the checks that repeat the test
 CAUSES = ("host.net.firewall", "host.sysctl", "host.kernel.*", "host.disk.*", "eng.*", *TESTED)
 LOGIN_COLUMNS = 80
 WAIT_S = 90.0
@@ -89,7 +92,7 @@ def _run(probes: Probes, files: Files) -> SelfTest:
     outcome = context.probes.run_container(network.TIMEOUT_S, network.choose_targets(context))
     if outcome is None:
         raise HostError("start", "a container", "the Engine has stopped")
-    if outcome != ContainerRun(stage="end"):
+    if outcome != ContainerRun(stage="end") or find_narrow_paths(context):
         from nodeagent.diagnose import diagnose  # the import takes as long as a healthy node's test
 
         facts = diagnose.collect_facts(Context(probes, is_self_test=True), wait_for_all=True)

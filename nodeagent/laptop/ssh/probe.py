@@ -2,12 +2,15 @@
 
 `bootstrap`, `add` and `adopt` run the probe before their first change. It starts
 machine/network/port_probe.py on each machine. An inconclusive result is reported as unknown, and
-does not stop the command.
+does not stop the command. It also sends a packet of full size, which a switch with a smaller MTU
+than the machines' would drop.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from typing import NamedTuple
@@ -25,6 +28,8 @@ MAX_NEIGHBOURS = 8  # tested by each machine, besides the servers; all pairs for
 ROUNDS = 4  # at most. UDP needs two: one sends it, and the next shows what has arrived
 ROUND_INTERVAL_S = 1.0  # after the second one
 MAX_LINES = 4  # of pairs in a refusal
+# In a machine's answer: a peer that packets of full size do not reach.
+_LOST = re.compile(r"lost/([\d.]+)/(\d{3,5})/(\d{3,5})/([!-~]{0,15})", re.ASCII)
 
 
 class ProbePort(NamedTuple):
@@ -42,6 +47,16 @@ class ProbeRoute(NamedTuple):
     sender: Target
     receiver: Target
     port: ProbePort
+
+
+class NarrowPath(NamedTuple):
+    """A path between two machines that drops packets of full size."""
+
+    sender: Target
+    receiver: Target
+    full_bytes: int
+    largest_bytes: int  # that arrives
+    interface: str  # the sender's; "" if it is unknown
 
 
 FILES = ProbePort("tcp", port_numbers.FILES_PORT, is_for_servers=True)
@@ -94,12 +109,14 @@ class Probe:
         sessions: dict[str, RemoteSession] = {}
         try:
             in_parallel(lambda each: self._start(each, routes, sessions), self.machines)
-            blocked, unknown = self._try(routes, sessions)
+            blocked, unknown, narrow = self._try(routes, sessions)
         finally:
             started = [each for each in self.machines if each.name in sessions]
             in_parallel(lambda each: sessions[each.name].close(), started)
         if blocked:
             raise RefusedError("\n".join(self._refusal(blocked)))
+        if narrow:
+            raise RefusedError("\n".join(_size_refusal(narrow)))
         if not unknown:
             return ["The machines reach each other on the ports that were tested."]
         names = ", ".join(dict.fromkeys(route.receiver.name for route in unknown))
@@ -128,13 +145,18 @@ class Probe:
             ports = set()
         own = [route for route in routes if route.sender == machine]
         endpoints = [f"{route.port}/{route.receiver.address}" for route in own]
-        arguments = (source, machine.address, " ".join(sorted(ports)), " ".join(endpoints))
+        measured: dict[Target, str] = {}  # the first TCP port that the receiver always has
+        for route, endpoint in zip(own, endpoints, strict=True):
+            if route.port.protocol == "tcp" and not route.port.is_for_servers:
+                measured.setdefault(route.receiver, endpoint)
+        lists = (sorted(ports), endpoints, measured.values())
+        arguments = (source, machine.address, *map(" ".join, lists))
         sessions[machine.name] = self.shell.open_session(machine.ssh, SCRIPT, *arguments)
 
     def _try(
         self, routes: Sequence[ProbeRoute], sessions: Mapping[str, RemoteSession]
-    ) -> tuple[list[ProbeRoute], list[ProbeRoute]]:
-        """Return the blocked routes, and the routes with an unknown result."""
+    ) -> tuple[list[ProbeRoute], list[ProbeRoute], list[NarrowPath]]:
+        """Return the blocked routes, the routes with an unknown result, and the narrow paths."""
         listening = answers = self._ask(sessions, self.machines)
         silent = list(routes)
         for number in range(ROUNDS):
@@ -145,7 +167,17 @@ class Probe:
             judged = [route for route in silent if self._can_judge(route, listening, answers)]
             if not judged and (number or not silent):
                 break
-        return judged, [route for route in silent if route not in judged]
+        unknown = [route for route in silent if route not in judged]
+        return judged, unknown, list(self._narrow_paths(answers))
+
+    def _narrow_paths(self, answers: Mapping[str, list[object]]) -> Iterator[NarrowPath]:
+        by_address = {machine.address: machine for machine in self.machines}
+        for sender in self.machines:
+            for entry in answers.get(sender.name, ()):
+                lost = _LOST.fullmatch(str(entry))
+                if lost and lost[1] in by_address:
+                    peer, full, largest, interface = lost.groups()
+                    yield NarrowPath(sender, by_address[peer], int(full), int(largest), interface)
 
     def _ask(
         self, sessions: Mapping[str, RemoteSession], machines: Sequence[Target]
@@ -188,6 +220,25 @@ class Probe:
             "and in their own. If they have another network in common, list their addresses in "
             "that. Then run this again."
         )
+
+
+def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[str]:
+    yield "nothing was installed, because the network between the machines drops large packets:"
+    for path in paths[:MAX_LINES]:
+        yield (
+            f"  {path.sender.name} sends packets of {path.full_bytes} bytes to "
+            f"{path.receiver.name}, and the largest that arrives has {path.largest_bytes}"
+        )
+    if len(paths) > MAX_LINES:
+        yield f"  and likewise between {len(paths) - MAX_LINES} more pairs"
+    mtu = min(path.largest_bytes for path in paths)
+    yield f"Raise the MTU of that network, or lower the machines' MTU to {mtu}:"
+    for sender, interface in dict.fromkeys((path.sender, path.interface) for path in paths):
+        name = shlex.quote(interface or "NAME")  # for the remote shell, and again for this one
+        command = shlex.join(["ip", "link", "set", "dev", name, "mtu", str(mtu)])
+        yield f"  {sender.login.command_line(command)}"
+    yield "Set it in their network configuration too, so that it survives a reboot."
+    yield "Then run this again."
 
 
 def _has_passed(route: ProbeRoute, answers: Mapping[str, list[object]]) -> bool:

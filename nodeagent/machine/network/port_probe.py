@@ -1,7 +1,8 @@
 """Sends real packets to other machines' ports, and reports which have arrived.
 
-It runs on all machines at once, as `python3 -c SOURCE ADDRESS PORTS ENDPOINTS`, so it needs only
-the standard library. A port is written `tcp/8300`, and an endpoint `tcp/8300/192.0.2.11`.
+It runs on all machines at once, as `python3 -c SOURCE ADDRESS PORTS ENDPOINTS MEASURED`, so it
+needs only the standard library. A port is written `tcp/8300`, and an endpoint
+`tcp/8300/192.0.2.11`.
 
 A refused connection shows nothing, because a firewall can refuse too. So each machine listens on
 its ports, until its standard input ends. The receiver reports on UDP, because VXLAN sends no
@@ -10,22 +11,60 @@ replies, and a firewall that allows VXLAN need not allow replies.
 For each line `?` on standard input, it prints a line of JSON. The first line lists the ports that
 it listens on. For each later `?`, it sends the packets again, and lists all endpoints that are
 known to work: for TCP with the receiver's address, and for UDP with the sender's.
+
+MEASURED are those TCP endpoints that also get a packet of full size. If that is lost, the list has
+`lost/PEER/FULL/LARGEST/INTERFACE`. `diagnose` uses the same `find_size_limit`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
+import re
+import select
 import selectors
 import signal
 import socket
+import struct
+import subprocess
 import sys
+import termios
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import NamedTuple
 
 CONNECT_TIMEOUT_S = 2.5  # Linux sends a second SYN after one second
 IDLE_TIMEOUT_S = 60  # without input for this long, the caller is assumed to be gone
 BACKLOG = 1024  # the kernel completes this many connections; `accept` is never called
 PAYLOAD = b"nodeagent probe"
+
+# How a measuring packet begins, so that Consul's gossip port logs no error (hashicorp/memberlist,
+# net.go): as an encrypted message of 128 KiB, which never ends, or as a ping.
+ENCRYPTED_GOSSIP = b"\x0a\x00\x02\x00\x00"
+PLAIN_GOSSIP = b"\x00\x80"
+ACK_TIMEOUT_S = 1.0  # on a local network, Linux sends a packet three times within it
+SMALL_BYTES = 576  # a packet that every network carries (RFC 791)
+SIZES_PER_ROUND = 21  # three rounds then find any size up to 9,837 bytes
+HEADER_BYTES, TIMESTAMP_BYTES = 40, 12  # IPv4 and TCP; TCP's option
+SO_TIMESTAMPING = 37
+# SOF_TIMESTAMPING_TX_ACK and _OPT_TSONLY: poll(2) returns when the data has been acknowledged.
+# https://docs.kernel.org/networking/timestamping.html
+REPORT_ACK = 1 << 9 | 1 << 11
+
+
+class SizeLimit(NamedTuple):
+    """A path that silently drops large packets. Sizes include the IP header, as an MTU does."""
+
+    full_bytes: int  # what the MTUs of both machines allow
+    largest_bytes: int  # that arrives
+    interface: str  # by which the packets leave; "" if that is unknown
+
+
+class _Delivery(NamedTuple):
+    size_bytes: int
+    has_arrived: bool
 
 
 def listen(address: str, ports: list[str]) -> dict[str, socket.socket]:
@@ -86,7 +125,87 @@ def send(address: str, endpoints: set[str], interface: str = "") -> set[str]:
     return connected
 
 
-def main(address: str, ports: str, endpoints: str) -> None:
+def find_size_limit(
+    address: str,
+    peer: str,
+    port: int,
+    *,
+    prefix: bytes = ENCRYPTED_GOSSIP,
+    connect_timeout_s: float = CONNECT_TIMEOUT_S,
+) -> SizeLimit | None:
+    """Return the limit if small packets reach a peer's TCP port, and packets of full size do not.
+
+    The peer's kernel acknowledges each packet, so this needs neither ICMP nor a program there. If
+    a router reports its smaller MTU, TCP adapts, and nothing is lost. Returns None, too, if the
+    peer does not answer, or if the losses do not depend on the size.
+    """
+    deliver = partial(_deliver, address, (peer, port), prefix)
+    first = deliver(connect_timeout_s, sys.maxsize)
+    if first is None or first.has_arrived:
+        return None
+    largest, too_large = SMALL_BYTES, first.size_bytes
+    while too_large - largest > 1:
+        step = -((largest - too_large) // SIZES_PER_ROUND)  # rounded up
+        sizes = [*range(largest, too_large, step), too_large]
+        with ThreadPoolExecutor(len(sizes)) as pool:
+            results = list(pool.map(partial(deliver, CONNECT_TIMEOUT_S), sizes))
+        arrived = [each.size_bytes for each in results if each and each.has_arrived]
+        if None in results or not arrived or too_large in arrived:
+            return None
+        largest = max(arrived)
+        too_large = sizes[sizes.index(largest) + 1] if largest in sizes else largest
+    if largest == too_large:  # the route's MTU has changed meanwhile
+        return None
+    return SizeLimit(first.size_bytes, largest, _interface_to(peer, address))
+
+
+def _deliver(
+    address: str, endpoint: tuple[str, int], prefix: bytes, connect_timeout_s: float, size: int
+) -> _Delivery | None:
+    """Send one packet of at most this size on a new connection; None if the connection fails."""
+    try:
+        with socket.create_connection(endpoint, connect_timeout_s, (address, 0)) as sender:
+            options = sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[5]  # tcpi_options
+            header_bytes = HEADER_BYTES + (TIMESTAMP_BYTES if options & 1 else 0)
+            segment_bytes = sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+            payload = prefix.ljust(min(size - header_bytes, segment_bytes), b"\0")
+            sender.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPING, REPORT_ACK)
+            sender.sendall(payload)
+            events = select.poll()
+            events.register(sender, select.POLLERR)
+            has_event = bool(events.poll(ACK_TIMEOUT_S * 1000))
+            is_acknowledged = not any(fcntl.ioctl(sender, termios.TIOCOUTQ, bytes(4)))
+            if has_event and not is_acknowledged:  # the peer has reset the connection
+                return None
+            if not is_acknowledged:  # or the kernel would keep sending it
+                sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            return _Delivery(len(payload) + header_bytes, is_acknowledged)
+    except OSError:
+        return None
+
+
+def _interface_to(peer: str, address: str) -> str:
+    command = ("ip", "route", "get", peer, "from", address)
+    try:
+        route = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return "".join(re.findall(r" dev (\S+)", route.stdout)[:1])
+
+
+def measure(address: str, endpoints: set[str]) -> set[str]:
+    """Return an entry `lost/…` for each of these TCP endpoints that large packets do not reach."""
+
+    def describe(endpoint: str) -> str:
+        _, port, peer = endpoint.split("/")
+        limit = find_size_limit(address, peer, int(port))
+        return "/".join(map(str, ("lost", peer, *limit))) if limit else ""
+
+    with ThreadPoolExecutor(len(endpoints) or 1) as pool:
+        return set(filter(None, pool.map(describe, endpoints)))
+
+
+def main(address: str, ports: str, endpoints: str, measured: str) -> None:
     listeners = listen(address, ports.split())
     working: set[str] = set()
     is_first = True
@@ -98,7 +217,8 @@ def main(address: str, ports: str, endpoints: str) -> None:
         if not is_first:
             # The UDP entries describe other senders, so UDP packets are always sent.
             done = {each for each in working if each.startswith("tcp")}
-            working |= send(address, set(endpoints.split()) - done)
+            connected = send(address, set(endpoints.split()) - done)
+            working |= connected | measure(address, connected & set(measured.split()))
             working |= received(listeners)
         print(json.dumps(sorted(listeners if is_first else working)), flush=True)
         is_first = False

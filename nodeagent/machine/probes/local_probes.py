@@ -35,6 +35,7 @@ from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, with
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.consul.responses import verify_is_consul
 from nodeagent.machine.linux import boltdb
+from nodeagent.machine.network import port_probe
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.probes.container import ContainerProbe
 from nodeagent.machine.probes.protocol import (
@@ -222,6 +223,15 @@ class LocalProbes:
             return _network_error_text(error)
         connection.close()
         return "connected"
+
+    def size_limit(
+        self, address: str, peer: str, port: int, *, is_encrypted: bool
+    ) -> tuple[int, int, str] | None:
+        prefix = port_probe.ENCRYPTED_GOSSIP if is_encrypted else port_probe.PLAIN_GOSSIP
+        limit_s = NETWORK_TIMEOUT_S * self.timeout_factor
+        return port_probe.find_size_limit(
+            address, peer, port, prefix=prefix, connect_timeout_s=limit_s
+        )
 
     def served_certificate(
         self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S

@@ -193,6 +193,15 @@ class Probes(Protocol):
     def connect(self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S) -> str:
         """Try a TCP connection: connected | refused | timeout | unreachable | the error's text."""
 
+    def size_limit(
+        self, address: str, peer: str, port: int, *, is_encrypted: bool
+    ) -> tuple[int, int, str] | None:
+        """Send a packet of full size from this address to the port of a peer's Consul gossip.
+
+        If only smaller packets arrive, which takes up to 5 s to measure, returns the full size, the
+        largest size that arrives, and the outgoing interface. Otherwise returns None.
+        """
+
     def served_certificate(
         self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S
     ) -> str:

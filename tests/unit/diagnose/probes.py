@@ -47,6 +47,7 @@ class FakeProbes:
         default_factory=dict
     )  # by URL; a str is an error
     connections: dict[tuple[str, int], str] = field(default_factory=dict)  # to (address, port)
+    size_limits: dict[str, tuple[int, int, str]] = field(default_factory=dict)  # by peer
     served_certificates: dict[tuple[str, int], str] = field(default_factory=dict)
     dns_answers: dict[tuple[str, str], str] = field(default_factory=dict)  # by (name, record kind)
     parsed_certificates: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by PEM
@@ -111,6 +112,11 @@ class FakeProbes:
 
     def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
         return self.connections.get((address, port), "refused")
+
+    def size_limit(
+        self, address: str, peer: str, port: int, *, is_encrypted: bool
+    ) -> tuple[int, int, str] | None:
+        return self.size_limits.get(peer)
 
     def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
         if (address, port) not in self.served_certificates:

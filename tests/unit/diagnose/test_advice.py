@@ -59,6 +59,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"mkdir -m 700 /var/backups/|cp -a /proc/", "a copy, into a directory that has to be new"),
     (r"systemctl restart fluentd", "a log server that has stopped reading"),
     (r"docker service update --detach --force ", "replaces tasks as the owner's own updates do"),
+    (r"ip link set dev \S+ mtu ", "lowers it to a size that was measured to arrive"),
     (r"rmdir ", "removes nothing that holds anything"),
     (r"echo \{\} >", "writes into a file that is empty"),
     (r"sed -i 1s/", "removes a byte-order mark, which is gone the second time"),

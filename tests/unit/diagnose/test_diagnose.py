@@ -337,7 +337,9 @@ def test_commands_lose_no_data_but_logs_and_causes_are_short(case: Case) -> None
             assert result.finding.risk != "loses-data" or result.check.id == "host.disk.space"
             for command in map(str, result.finding.fix):
                 assert not re.search(r"rm -r|force-new-cluster|leave --force|peers\.json", command)
-                assert not re.search(r"ip link set .* mtu", command)  # cuts off who carries less
+                # A size that was not measured can cut off a node whose network carries less.
+                is_measured = result.check.id == "host.net.size"
+                assert is_measured or not re.search(r"ip link set .* mtu", command)
 
 
 def yields(*findings: Finding) -> Any:

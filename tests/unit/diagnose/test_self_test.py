@@ -100,3 +100,9 @@ def test_the_firewall_is_the_cause_unless_it_or_its_effect_is_muted(muted: str) 
     causes = [each.cause for each in find_causes(Facts(sources, {}))]
     dropping = "the firewall here drops containers' DNS queries (to 169.254.53.53)"
     assert causes == ([] if muted else [dropping])
+
+
+def test_a_lost_packet_of_full_size_fails_the_test_although_the_container_works() -> None:
+    [case] = [case for case in ALL if case.check == "host.net.size"]
+    [finding] = find_causes(facts_of(case))
+    assert finding.cause.endswith("the largest that arrives has 1500")

@@ -184,7 +184,7 @@ class FakeShell:
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         assert script == probe.SCRIPT
-        _, address, ports, endpoints = arguments
+        _, address, ports, endpoints, _measured = arguments
         session = ProbeSession(
             self, self.remotes[machine], address, ports.split(), endpoints.split()
         )

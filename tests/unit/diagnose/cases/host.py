@@ -374,6 +374,16 @@ CASES = (
         "joined as 10.10.6.99",
         {"identity": with_(address="10.10.6.99")},
     ),
+    Case(
+        "narrow-switch",
+        "host.net.size",
+        "drops packets of 9000 bytes to 10.10.6.12: the largest that arrives has 1500",
+        {
+            "net.narrow_paths": [
+                {"peer": "10.10.6.12", "full_bytes": 9000, "largest_bytes": 1500, "interface": "a"}
+            ]
+        },
+    ),
     Case("small", "host.net.mtu", "1400 bytes", {"net.cards": at("cards", "host0", mtu=1400)}),
     Case(
         "and-packets-are-lost",

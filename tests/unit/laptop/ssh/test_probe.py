@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import socket
 from unittest.mock import Mock
 
@@ -57,3 +58,14 @@ def test_a_port_that_another_program_has_is_unknown(port: int) -> None:
 def test_a_machine_on_which_the_probe_fails_is_unknown(port: int) -> None:
     [line] = probe(port, ("import selectors", "import missing"))
     assert line.startswith("It is unknown whether the others will reach two, one on TCP")
+
+
+def test_a_lost_packet_of_full_size_is_a_refusal_with_the_size_that_arrives(port: int) -> None:
+    """The stand-in is for the measurement, which the campaign `networks` tests."""
+    measure = "find_size_limit(address, peer, int(port))"
+    with pytest.raises(RefusedError) as caught:
+        probe(port, (measure, "SizeLimit(9000, 1500, 'a$b')"))
+    _, path, _, fix, *_ = str(caught.value).splitlines()
+    assert path == "  two sends packets of 9000 bytes to one, and the largest that arrives has 1500"
+    _ssh, _login, *words = shlex.split(fix)
+    assert shlex.split(" ".join(words)) == ["ip", "link", "set", "dev", "a$b", "mtu", "1500"]
