@@ -38,7 +38,7 @@ USAGE = """\
                          [--as NAME [--backup-first]]
                          [--keep VOLUME | --empty] [--plan]
        %(prog)s CLUSTER --machines FILE [--at TIME] [--from NAME]
-                         [--rehearse] [--file FILE] [--plan]"""
+                         [--rehearse [--no-isolation]] [--file FILE] [--plan]"""
 
 
 def add_to(commands: Any) -> None:
@@ -86,6 +86,8 @@ def add_to(commands: Any) -> None:
     about = "with --as: back up the original volumes first, and restore those backups"
     parser.add_argument("--backup-first", action="store_true", help=about)
     add_relay_options(parser)
+    about = "with --rehearse: start all services, and let them reach other machines"
+    parser.add_argument("--no-isolation", action="store_true", help=about)
     parser.set_defaults(only_reads=_only_lists)
 
 
@@ -100,6 +102,8 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.shared.backups.choice import Selection
 
     selection = Selection.parse(arguments.at, arguments.sources or ())
+    if not arguments.rehearse:
+        refuse_options({"--no-isolation": arguments.no_isolation}, "needs --rehearse")
     word = arguments.directory
     is_here = arguments.called or not (word and is_cluster_directory(Path(word)))
     if is_here and not is_node():
@@ -228,5 +232,7 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
     if arguments.rehearse:
         rehearsal = make_bootstrap(directory.path / REHEARSAL_DIRECTORY)
         restore = replace(restore, bootstrap=rehearsal, command=[*restore.command, "--rehearse"])
+    if arguments.no_isolation:
+        restore = replace(restore, is_isolated=False, command=[*restore.command, "--no-isolation"])
     ask = partial(confirm, is_confirmed=arguments.yes)
     return replace(restore, selection=selection, confirm=ask).run()

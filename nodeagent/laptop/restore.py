@@ -31,7 +31,7 @@ from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
-from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents
+from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, rehearsal
 from nodeagent.shared.backups.restore_source import RestoreSource, open_local_file
 from nodeagent.shared.backups.storage import (
     ClusterBackup,
@@ -44,9 +44,16 @@ from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Restore
 
-REHEARSAL_WARNING = (
+REHEARSAL_NOTE = (
     "This is a rehearsal: the new cluster contacts no node of {name}, and writes nothing to the "
-    "storage. But its services really run, with their secrets: they can send mail, call other "
+    "storage."
+)
+ISOLATION_NOTE = (
+    "Its containers reach only its own nodes: all other connections, and DNS queries for outside "
+    "names, are blocked."
+)
+NO_ISOLATION_WARNING = (
+    "Its services are not isolated, and have their real secrets: they can send mail, call other "
     "servers and write to shared storage, as they do in {name}."
 )
 # A server keeps the backup under its SHA-256 during the restore, and among its backups afterwards.
@@ -70,6 +77,7 @@ class ClusterRestore:
     file: Path | None = None  # the backup to restore, instead of one from the storage
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     installed: list[str] = field(default_factory=list)  # the packages installed to read the storage
+    is_isolated: bool = True  # applies only to a rehearsal
 
     @property
     def is_rehearsal(self) -> bool:
@@ -89,6 +97,8 @@ class ClusterRestore:
             self._write_rehearsal_directory()
         facts = self._inspect()
         preflight.check_rehearsal(self.request.targets, facts, is_rehearsal=self.is_rehearsal)
+        if self.is_rehearsal:
+            self._record_isolation(facts)
         self._check_no_server_runs()
         begun = _begun_restore(facts)
         recorded = choice.Selection.parse(begun.at or "", begun.sources)
@@ -144,12 +154,12 @@ class ClusterRestore:
         answers = self.bootstrap.inspector.inspect_reachable(listed)
         for server in listed:
             if server.name in answers and answers[server.name].is_node:
-                rehearsal = shlex.join([*self.command, *self.selection.words, "--rehearse"])
+                rehearse = shlex.join([*self.command, *self.selection.words, "--rehearse"])
                 raise RefusedError(
                     f"{server.name} still runs at {server.ssh}, and two clusters would fight over "
                     "the workers and the storage. Continue from that server, which has newer data "
                     "than any backup (docs/restore.md), or power it off permanently.\n"
-                    f"To restore beside it, as a rehearsal:\n  {rehearsal}"
+                    f"To restore beside it, as a rehearsal:\n  {rehearse}"
                 )
 
     def _write_rehearsal_directory(self) -> None:
@@ -173,6 +183,26 @@ class ClusterRestore:
             settings["backups"] = {"every": "never", "volumes": self.directory.volumes_settings()}
         settings |= {"cluster": self.request.name, "rehearsal": True}
         own.write_cluster_yaml(yaml.safe_dump(settings, sort_keys=False))
+
+    def _record_isolation(self, facts: FactsByName) -> None:
+        """Write this run's choice into the rehearsal's settings, unless its nodes have another."""
+        own = self.bootstrap.directory
+        for name, machine in facts.items():
+            if not machine.spec:
+                continue
+            is_isolated = spec.parse(machine.spec, f"the spec of {name}", spec.Spec).is_isolated
+            if is_isolated != self.is_isolated:
+                raise RefusedError(
+                    f"{name} is a node of a rehearsal {'without' if is_isolated else 'with'} "
+                    f"{rehearsal.OPTION}. To remove that rehearsal, and start this one:\n"
+                    f"  {shlex.join(['nodeagent', 'uninstall', str(own.path)])}\n"
+                    f"  {shlex.join([*self.command, *self.selection.words])}"
+                )
+        settings = dict(own.cluster_yaml().content or {})
+        if settings.pop("rehearsal_isolation", True) != self.is_isolated:
+            if not self.is_isolated:
+                settings["rehearsal_isolation"] = False
+            own.write_cluster_yaml(yaml.safe_dump(settings, sort_keys=False))
 
     # -- Reading the storage
 
@@ -304,8 +334,16 @@ class ClusterRestore:
         say = self.bootstrap.say
         for line in (*backup_list.describe_backup(source.backup), *volume_lines):
             say(one_line(line) if not line.startswith(" ") else line)
-        if self.is_rehearsal:
-            say(REHEARSAL_WARNING.format(name=self.request.name))
+        if not self.is_rehearsal:
+            return
+        say(REHEARSAL_NOTE.format(name=self.request.name))
+        if not self.is_isolated:
+            say(NO_ISOLATION_WARNING.format(name=self.request.name))
+            return
+        say(ISOLATION_NOTE)
+        for service, reason in rehearsal.services_to_block(source.backup).items():
+            say(one_line(f"{service} will not be started, because it uses {reason}."))
+        say(f"To allow all of that, add {rehearsal.OPTION}.")
 
 
 def _begun_restore(facts: FactsByName) -> Restore:

@@ -302,7 +302,7 @@ def _apt_packages(cluster: Cluster) -> dict[str, str]:
         packages["with_engine"] = "needrestart"  # which restarts what uses an updated library
     # These two are for a machine that has no program with the name of their key.
     is_filtered = cluster.ports.public is not None or cluster.ports.is_cluster_closed
-    if is_filtered or cluster.network.is_encrypted:
+    if is_filtered or cluster.is_isolated or cluster.network.is_encrypted:
         packages["nft"] = "nftables"
     if cluster.network.is_encrypted:
         packages["wg"] = "wireguard-tools"

@@ -730,6 +730,12 @@ class Cluster:
         "cluster, takes no backups, and only reads from the backup storage",
         False,
     )
+    rehearsal_isolation: bool = spec_key(
+        value_types.BOOLEAN,
+        "whether the containers of a rehearsal reach only its own nodes. "
+        "`restore --rehearse --no-isolation` sets it to false",
+        True,
+    )
     agent: Agent = spec_key(
         Agent, "how new machines install nodeagent. Only `user-data` uses this section", Agent()
     )
@@ -738,6 +744,11 @@ class Cluster:
     def is_secured(self) -> bool:
         """Whether Consul is encrypted and requires tokens."""
         return self.security is None
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this is a rehearsal whose containers must not reach other machines."""
+        return self.rehearsal and self.rehearsal_isolation
 
     @property
     def majority(self) -> int:

@@ -7,7 +7,8 @@ Depending on the spec, the rules:
 - close the cluster's own ports to all machines except Consul's members and those that have knocked
   with the gossip key (`ports.cluster: closed`);
 - record who sends VXLAN through the WireGuard tunnel (wireguard.py), and drop VXLAN from outside
-  the tunnel.
+  the tunnel;
+- keep the containers of a rehearsal from reaching other machines (isolation.py).
 
 If no rule is needed, none of the files exists. docs/decisions/0025 explains the design.
 """
@@ -39,7 +40,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
-from nodeagent.agent.features import wireguard
+from nodeagent.agent.features import isolation, wireguard
 from nodeagent.agent.steps.consul_config import is_dns_name
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret, SpecError
@@ -105,15 +106,15 @@ class PortsState:
     tunnel: TunnelSettings | None = None
 
 
-def needs_rules(ports: Ports) -> bool:
-    return ports.public is not None or ports.is_cluster_closed
+def needs_rules(spec: Spec) -> bool:
+    return spec.ports.public is not None or spec.ports.is_cluster_closed or spec.is_isolated
 
 
 def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     """Return None if the spec asks for no rules, and none are left from an earlier spec."""
     pending_restart = PendingReload.observe(host, paths.PORTS_RELOAD_PENDING)
     tunnel = TunnelSettings.parse(host.files.read(paths.WIREGUARD_SETTINGS))
-    has_rules = needs_rules(spec.ports) or tunnel is not None
+    has_rules = needs_rules(spec) or tunnel is not None
     if not (has_rules or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
@@ -138,13 +139,15 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
 
 
 def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
-    if state is None or not (needs_rules(spec.ports) or state.tunnel):
+    if state is None or not (needs_rules(spec) or state.tunnel):
         return undo(spec, state)
     if not state.has_nft:
         key = "ports.cluster" if spec.ports.public is None else "ports.public"
-        key = key if needs_rules(spec.ports) else "network.encryption"
+        key = key if needs_rules(spec) else "network.encryption"
+        key = "a rehearsal" if spec.is_isolated else key
         return block(f"{key} needs {paths.NFT}", fix="apt-get install nftables", effect="restarts")
     wanted = {**_static_files(), RULES: _rules_file(spec, state)}
+    wanted[_DROP_IN] += isolation.ENGINE_CONDITION if spec.is_isolated else ""
     stale = [path for path, text in wanted.items() if state.files[path] != text]
     if stale:
         writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
@@ -162,6 +165,8 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     summary = describe_access(spec.ports)
     if state.senders is not None:
         summary += f"; {CLOSED_MESSAGE}"
+    if spec.is_isolated:
+        summary += f"; {isolation.SUMMARY}"
     return units.ensure_running(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
 
 
@@ -209,6 +214,9 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
         text += published_port_rules(spec.ports, state.interface, state.nodes, state.other_bridges)
     if state.senders is not None:
         text += "".join(f"{line}\n" for line in _cluster_port_rules(spec, state.senders))
+    if spec.is_isolated:
+        text += " ".join((_NODES_PREFIX, *sorted(state.nodes))) + "\n"
+        text += isolation.rules(spec.domain, state.nodes, state.other_bridges)
     if state.tunnel is None:
         return text
     port = state.tunnel.vxlan_port

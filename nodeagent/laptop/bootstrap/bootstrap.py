@@ -27,7 +27,7 @@ from nodeagent.laptop.bootstrap.machine_facts import (
     check_owners_address,
     with_address,
 )
-from nodeagent.laptop.bootstrap.network_checks import probe_ports
+from nodeagent.laptop.bootstrap.network_checks import check_isolation, probe_ports
 from nodeagent.laptop.bootstrap.next_steps import print_next_steps
 from nodeagent.laptop.bootstrap.node_files import NodeFiles
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
@@ -331,6 +331,8 @@ class Bootstrap:
         location = str(self.directory.cluster_yaml().path)
         for target in targets:
             preflight.check_consul_ports(target.name, facts[target.name].ports, cluster, location)
+        if cluster.is_isolated:
+            check_isolation(targets, facts)
         for line in check_exposure(self.shell, self.directory, request, cluster, targets, facts):
             self.say(line)
         for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):

@@ -1,16 +1,31 @@
-"""Checks that new machines and the running servers reach each other, before anything changes."""
+"""Checks the network of new machines, before anything changes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.core import port_numbers
+from nodeagent.core import paths, port_numbers
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.probe import Probe, agent_ports, swarm_ports
 from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.spec.keys import Cluster
+
+
+def check_isolation(targets: Sequence[Target], facts: FactsByName) -> None:
+    """Raise RefusedError if a new machine of a rehearsal cannot confine its containers."""
+    major, minor = preflight.MIN_LINUX_FOR_CLOSED_PORTS
+    for target in targets:
+        if facts[target.name].linux < (major, minor):
+            lack, fix = f"Linux {major}.{minor} or newer", "create it from a newer image"
+        elif not facts[target.name].can_have_nft:
+            lack, fix = str(paths.NFT), "install the package nftables there"
+        else:
+            continue
+        raise RefusedError(f"{target.name} needs {lack} to isolate the rehearsal: {fix}")
 
 
 def probe_ports(

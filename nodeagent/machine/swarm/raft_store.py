@@ -103,6 +103,12 @@ class SwarmStore:
         """Whether a network's subnet was specified by the user, not allocated by the Swarm."""
         return bool(protobuf.bytes_field(self._find_object("network", network_id), 3, 5, 3))
 
+    def network_driver(self, network_id: str) -> str:
+        """Return a network's driver, or "". The API does not list the Swarm's network `host`."""
+        network = self._find_object("network", network_id)
+        allocated = protobuf.bytes_field(network, 4, 1)
+        return (allocated or protobuf.bytes_field(network, 3, 2, 1)).decode()
+
     @property
     def swarm_id(self) -> str:
         return protobuf.bytes_field(self._cluster_object(), 1).decode()
@@ -150,6 +156,16 @@ class SwarmStore:
         """Return a copy in which a service has one more placement constraint."""
         placement = protobuf.message((1, constraint.encode()))
         return self._with_merged("service", service_id, (3, 2, 5), placement)
+
+    def without_unassigned_tasks(self, service_id: str) -> SwarmStore:
+        """Return a copy without the tasks of a service that have no node yet."""
+        objects = {}
+        for key, content in self.objects.items():
+            is_task = key[0] == _KINDS["task"][0]
+            is_own = is_task and protobuf.bytes_field(content, 4) == service_id.encode()
+            if not is_own or protobuf.bytes_field(content, 6):
+                objects[key] = content
+        return replace(self, objects=objects)
 
     def with_node_label(self, node_id: str, name: str, value: str) -> SwarmStore:
         """Return a copy in which a node has this label."""

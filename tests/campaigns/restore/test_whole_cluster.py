@@ -79,7 +79,7 @@ def test_a_rehearsal_contacts_no_node_and_writes_nothing(owner: Owner) -> None:
     before = digests(home / "storage"), digests(home / "demo")
     (home / "machines.txt").rename(home / "spare.txt")
     said = owner.laptop.must(pages.printed("restore.md", "--rehearse"))
-    assert "services really run" in said
+    assert "containers reach only its own nodes" in said
     assert "Up: notes, site_db" in said
     [node] = [
         owner[name]

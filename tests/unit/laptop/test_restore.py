@@ -10,7 +10,9 @@ import pytest
 
 from nodeagent.core.errors import Exit
 from nodeagent.core.quantities import DAY_S, exact_time, format_time
+from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.ssh import installer
+from nodeagent.shared.backups import rehearsal
 from tests.unit.agent.operations.restore.restored_cluster import database
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Killed, Laptop
@@ -158,3 +160,37 @@ def test_a_preview_says_that_it_has_installed_restic(site: Site, option: str) ->
     again, _ = restore(site, option)
     assert "installed" not in again
     assert ("Nothing was changed" in again) == (option == "--plan")
+
+
+def test_a_rehearsal_succeeds_without_the_services_that_it_has_blocked(site: Site) -> None:
+    site.cluster.services = [database(rehearsal.CONSTRAINT)]
+    said, exit_code = restore(site, "--rehearse")
+    assert exit_code == Exit.OK, said
+    assert "Not started in this rehearsal: db" in said
+
+
+def test_a_rehearsal_is_isolated_even_after_one_that_was_not(site: Site) -> None:
+    said, exit_code = restore(site, "--rehearse", "--no-isolation", "--plan")
+    assert (exit_code, "are not isolated" in said) == (Exit.OK, True), said
+    said, _ = restore(site, "--rehearse")
+    assert "containers reach only its own nodes" in said
+    assert "rehearsal_isolation" not in site.laptop[SERVER].settings
+
+
+def test_a_rehearsal_that_is_not_isolated_is_not_resumed_as_an_isolated_one(site: Site) -> None:
+    interrupt(site, "--rehearse", "--no-isolation")
+    assert site.laptop[SERVER].settings["rehearsal_isolation"] is False
+    said, exit_code = restore(site, "--rehearse")
+    assert exit_code == Exit.BLOCKED
+    assert "\n  nodeagent uninstall demo/rehearsal\n" in said
+    assert not site.laptop[WORKER].spec
+
+
+def test_a_rehearsal_refuses_a_machine_that_cannot_isolate(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preflight, "MIN_LINUX_FOR_CLOSED_PORTS", (7, 0))
+    said, exit_code = restore(site, "--rehearse")
+    assert exit_code == Exit.BLOCKED
+    assert "needs Linux 7.0 or newer to isolate the rehearsal" in said
+    assert not site.laptop[SERVER].spec

@@ -35,7 +35,7 @@ AN_ENTRY = "an IPv4 address, a DNS name or provider=…"
 KEYS = (
     "cluster, servers, address, join, domain, datacenter, security, consul, swarm, engine, "
     "kernel, services, dns, ports, network, machine, labels, worker_labels, balance, disk, "
-    "diagnose, reaper, updates, backups, restore, rehearsal, agent, role"
+    "diagnose, reaper, updates, backups, restore, rehearsal, rehearsal_isolation, agent, role"
 )
 
 

@@ -9,7 +9,7 @@
    (replacements.py). `_next_volume_changes` chooses the snapshots of those volumes.
 
 A rehearsal drops the addresses of the former nodes before anything can use them, because those
-nodes are still running.
+nodes are still running. It starts the Swarm only once the firewall confines its containers.
 
 The code is built like a step: each round starts from the current state, so it can be killed at any
 point. The agent starts it, and shows what it is waiting for (agent/steps/quorum.py).
@@ -62,6 +62,7 @@ from nodeagent.shared.backups import (
     backup_names,
     backup_volumes,
     contents,
+    rehearsal,
     restore_advice,
     restore_states,
 )
@@ -188,6 +189,7 @@ class RestoreSwarm:
     backup: contents.Backup
     address: str
     restores: tuple[VolumeRestore, ...] = ()  # the volume restores that services must wait for
+    is_isolated: bool = False  # it is a rehearsal, in which some services must not start
 
     def __str__(self) -> str:
         return "restore the Swarm"
@@ -202,6 +204,8 @@ class RestoreSwarm:
         swarm_spec = self.backup.listed["swarm"]["Spec"]
         services = self.backup.services.values()
         store = restore_coordinator.with_holds(self.backup.store, services, self.restores)
+        if self.is_isolated:
+            store = rehearsal.with_blocks(store, self.backup)
         self.tools.restore_swarm(directory, store, swarm_spec, self.address)
 
 
@@ -431,10 +435,13 @@ class Restorer:
         if swarm is None:
             return wait("docker.service to answer on its socket")
         if swarm.state == "inactive":
+            if spec.is_isolated and not ports.diff(spec, ports.observe(spec, self.host)).is_done:
+                return wait("the firewall that isolates the rehearsal's containers")
+            restores = tuple(records.unchosen)
             return change(
                 WriteFile(paths.RESTORING, "", 0o600),
                 RejoinWorkers(self.tools, workers),
-                RestoreSwarm(self.tools, backup, state.address, tuple(records.unchosen)),
+                RestoreSwarm(self.tools, backup, state.address, restores, spec.is_isolated),
             )
         return _swarm_obstacle(state, swarm, backup.store.swarm_id) or change(
             awaited.BlockVolumes(tuple(awaited.observe(spec, self.host).awaited)),

@@ -24,7 +24,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import jobs
-from nodeagent.shared.backups import backup_volumes, holds, restore_advice
+from nodeagent.shared.backups import backup_volumes, holds, rehearsal, restore_advice
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import STABLE_S, ServiceState, wait_until_up
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -230,6 +230,9 @@ def until_up(
     swarm = SwarmListing.read(host)
     _check_placement(restores, swarm)
     names = {*others, *(name for each in restores for name in each.services)}
+    if blocked := names & {each.name for each in swarm.services if rehearsal.is_blocked(each)}:
+        say(one_line(f"Not started in this rehearsal: {', '.join(sorted(blocked))}"))
+        names -= blocked
     named = [each for each in swarm.services if each.name in names]
     began_at = min((each.at for each in restores), default=0.0)
     awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, began_at)}
@@ -290,6 +293,7 @@ def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmListing) -> 
         users = jobs.services_to_hold(swarm, restore) or backup_volumes.users(
             swarm.by_name, restore.names
         )
+        users = [each for each in users if not rehearsal.is_blocked(each)]
         for service in (each for each in users if not jobs.is_left_alone(swarm, each)):
             admitting = pins.commands_to_admit(service, node) if node else []
             if admitting and (service.is_global or service.replicas):
