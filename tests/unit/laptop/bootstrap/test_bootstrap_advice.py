@@ -308,6 +308,11 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     "no-wireguard": (NO_WIREGUARD, "create it from another image", then(with_wireguard)),
     "no-wireguard-off": (NO_WIREGUARD, "set network.encryption to off", set_key),
     "old-linux": (OLD_LINUX, "create it from a newer image", then(a_new_worker)),
+    "no-nft-in-a-rehearsal": (
+        each(owners("rehearsal: true"), NO_NFT),
+        "to isolate the rehearsal: install the package nftables",
+        then(worker(can_have_nft=True)),
+    ),
     "other-servers-in-the-file": (owners("servers: 3"), "correct one", then(owners("servers: 1"))),
     "a-typing-error": (
         owners("balanse: true"),
