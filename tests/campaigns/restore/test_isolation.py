@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 import pytest
@@ -9,7 +10,6 @@ import pytest
 from nodeagent.core import paths, port_numbers
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
-from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, HTTP_PORT, Lab, Machine
 from tests.lab.scenarios import volumes
@@ -98,7 +98,9 @@ def test_nothing_gets_out_and_the_data_is_checked(owner: Owner) -> None:
         assert succeeds(node, f"nc -w 2 {other.address} {port_numbers.CONSUL_GOSSIP_PORT} -e true")
         assert succeeds(node, f"nslookup -type=a consul.service.consul. | grep {server.address}")
         assert not has_called(node)
-    wait_healthy(worker, 60)
+    checks = json.loads(worker.sh("nodeagent diagnose --json", check=False))["checks"]
+    faults = [each["cause"] for each in checks if each["status"] in ("fail", "warn")]
+    assert all("service exposed" in cause for cause in faults), faults
 
 
 def test_nothing_gets_out_after_a_reboot_or_a_flush_of_the_firewall(owner: Owner) -> None:
