@@ -85,9 +85,10 @@ def test_diagnose_and_the_self_test_name_the_size(owner: Owner) -> None:
 
 def test_add_names_the_size_through_closed_ports(owner: Owner) -> None:
     owner.rent({"worker2": 22})
-    enlarge(owner["worker2"])
-    follow_refusal(owner, "nodeagent add demo machines.txt", owner["worker2"])
-    owner.laptop.must("nodeagent add demo machines.txt --plan")
+    enlarge(owner["server1"], owner["worker2"])
+    add = "nodeagent add demo worker2 192.0.2.22 10.10.0.22"
+    follow_refusal(owner, add, owner["worker2"])
+    owner.laptop.must(f"{add} --plan")
 
 
 def test_a_node_that_is_down_is_not_a_lost_packet(owner: Owner) -> None:

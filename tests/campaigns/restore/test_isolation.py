@@ -19,7 +19,7 @@ pytestmark = pytest.mark.in_order
 
 REHEARSE = "nodeagent restore demo --machines machines.txt --rehearse"
 # The lab's web server logs these requests, with the address of the node.
-CALL = f"sh -c 'while :; do wget -T 1 -qO- {GATEWAY}:{HTTP_PORT}/called; sleep 0.5; done'"
+CALL = f"sh -c 'while :; do timeout 2 wget -qO- {GATEWAY}:{HTTP_PORT}/called; sleep 0.5; done'"
 NFS = f"volume-opt=type=nfs,volume-opt=device=:/files,volume-opt=o=addr={GATEWAY}"
 IPV6_SERVER = "fd00:10::1"
 WAYS_OUT = {
@@ -47,6 +47,7 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
             f"{create} --name files --replicas 0 --mount src=nfs,dst=/data,{NFS} {image} sleep 1d"
         )
         volumes.run_in(server, "exposed", "touch", "/data/kept")
+        wait_until(lambda: has_called(server), 30, "a request of production")
         site.create_tables(server)
         site.insert(server, "production")
         site.back_up(made)
