@@ -6,7 +6,6 @@ task an empty one. This module has no side effects.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -26,19 +25,8 @@ from nodeagent.shared.volumes.mounts import (
     has_data,
     real_mounts,
     tasks_per_node,
+    volume_name,
 )
-
-_PLAIN_PATH = re.compile(r"(/[A-Za-z0-9_.]+)+")  # its name needs no digest to be unique
-_MAX_PATH_LENGTH = 60  # in a name
-
-
-def volume_name(service: SwarmService, target: str) -> str:
-    """Running stacks have their data under these names. A service's name has no dot."""
-    words = re.sub(r"[^A-Za-z0-9_.]+", "-", target).strip("-")
-    if _PLAIN_PATH.fullmatch(target) and len(words) <= _MAX_PATH_LENGTH:
-        return f"{service.name}.{words}"
-    digest = hashlib.sha256(target.encode()).hexdigest()[:8]
-    return f"{service.name}.{words[-_MAX_PATH_LENGTH:]}--{digest}"
 
 
 def with_named_volumes(
@@ -82,7 +70,9 @@ def _as_running(present: SwarmService | None) -> ImageContents:
     if present is None:
         return ImageContents()
     mounts = present.template.mounts
-    return ImageContents(tuple(m.path for m in mounts if m.source == volume_name(present, m.path)))
+    return ImageContents(
+        tuple(m.path for m in mounts if m.source == volume_name(present.name, m.path))
+    )
 
 
 def _mount_at(present: SwarmService | None, path: str, contents: ImageContents) -> Mount | None:
@@ -97,7 +87,7 @@ def _is_anonymous_data(service: SwarmService, mount: Mount) -> bool:
 def _named(service: SwarmService, mount: Mount) -> Mount:
     labels = {**mount.volume_labels, STACK_LABEL: service.stack}
     options = {**nested_object(mount.data, "VolumeOptions"), "Labels": labels}
-    name = volume_name(service, mount.path)
+    name = volume_name(service.name, mount.path)
     return Mount({**mount.data, "Source": name, "VolumeOptions": options})
 
 

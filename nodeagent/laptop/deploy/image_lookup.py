@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.deploy import images
-from nodeagent.laptop.deploy.anonymous_volumes import volume_name
 from nodeagent.laptop.deploy.images import Image, ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget, ImageRequest, NodeImages
@@ -20,7 +19,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
-from nodeagent.shared.volumes.mounts import anonymous_mounts, is_disposable
+from nodeagent.shared.volumes.mounts import anonymous_mounts, is_disposable, volume_name
 
 PULL_ATTEMPTS = 2  # each on another node
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # as nodes and as images name them
@@ -152,7 +151,9 @@ def _judge(wanted: ServiceSpec, present: SwarmService | None, image: Image) -> I
         return None
     # An earlier deployment has checked that the image has no files where it has named a volume.
     sources = {mount.source for mount in present.template.mounts}
-    names = {volume_name(present, each.path) for each in anonymous_mounts(wanted.service, declared)}
+    names = {
+        volume_name(present.name, each.path) for each in anonymous_mounts(wanted.service, declared)
+    }
     return replace(image, contents=ImageContents(declared)) if names <= sources else None
 
 

@@ -14,7 +14,6 @@ from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import images
-from nodeagent.laptop.deploy.anonymous_volumes import volume_name
 from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.target import AnonymousVolume, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -26,6 +25,7 @@ from nodeagent.shared.volumes.mounts import (
     classify,
     classify_source,
     real_mounts,
+    volume_name,
     writes_to,
 )
 from nodeagent.shared.volumes.writers import directory_of
@@ -114,7 +114,7 @@ class DataComparison:
         if after and after.source and _place(before, path) == _place(after, path):
             return True
         if after and after.is_anonymous:  # it has opted out of the name that it was given
-            return before.source == volume_name(earlier, path) and after.path == path
+            return before.source == volume_name(earlier.name, path) and after.path == path
         is_mounted = any(mount.source == before.source for mount in service.template.mounts)
         if after and after.source == before.source:
             return after.subpath == before.subpath

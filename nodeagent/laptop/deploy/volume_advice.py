@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep, volume_name
+from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep
 from nodeagent.laptop.deploy.specs import MANAGER_CONSTRAINT, mounts_engine_socket
 from nodeagent.laptop.deploy.switches import Switch
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -17,7 +17,12 @@ from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.volumes import pins, problems
 from nodeagent.shared.volumes.judge import VolumeFacts
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, is_cleared_at_boot, tasks_per_node
+from nodeagent.shared.volumes.mounts import (
+    CONCURRENT_LABEL,
+    is_cleared_at_boot,
+    tasks_per_node,
+    volume_name,
+)
 from nodeagent.shared.volumes.sharing import SharingGroup
 from nodeagent.shared.volumes.writers import Conflict, ContainerWriter, ServiceWriter
 
@@ -210,7 +215,7 @@ class VolumeAdvice:
             return f"To keep its data, {edit}. It is carried over if the service has one task."
         if switch.path != path and after:
             edit = f"remove the mount at {switch.path}"
-            if after.source == volume_name(switch.service, switch.path):
+            if after.source == volume_name(switch.service.name, switch.path):
                 edit = f"move its files out of {switch.path}, where the image now has a volume"
         elif before.kind == "bind":
             item = f"{before.source}:{path}".replace("$", "$$")
@@ -336,7 +341,7 @@ def _key(service: SwarmService) -> str:
 
 
 def _is_in_file(service: SwarmService, mount: Mount) -> bool:
-    return mount.source not in ("", volume_name(service, mount.path))
+    return mount.source not in ("", volume_name(service.name, mount.path))
 
 
 def _describe_switch(switch: Switch) -> str:

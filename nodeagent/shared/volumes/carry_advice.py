@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Sequence
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, restarts, safe, stops
 from nodeagent.shared.volumes.local_data import LocalData
+from nodeagent.shared.volumes.mounts import volume_name
 from nodeagent.shared.volumes.pins import update_command
 
 _NO_NODE = "node.id==none"  # a global service cannot be scaled to 0
@@ -51,7 +51,7 @@ def commands(entries: Sequence[LocalData]) -> Fixes:
         stop, start = ["--replicas=0"], [f"--replicas={len(first.hostnames)}"]
         pin = "".join(f"{each} && " for each in (first.pinning.commands if first.pinning else ()))
     for path in paths:
-        start += ["--mount-add", f"src={_volume_name(first.service, path)},dst={path}"]
+        start += ["--mount-add", f"src={volume_name(first.service, path)},dst={path}"]
     return (
         *map(_keep, entries),
         stops(update_command(first.service, *stop), place=A_SERVER),
@@ -72,7 +72,7 @@ def _copy(data: LocalData) -> Fix:
     running = f"docker ps -qf volume={shlex.quote(data.anonymous[0].name)}"
     steps = [f"while {running} | grep -q .; do sleep 1; done"]
     for volume in data.anonymous:
-        name = shlex.quote(_volume_name(data.service, volume.path))
+        name = shlex.quote(volume_name(data.service, volume.path))
         old, new = _directory(shlex.quote(volume.name)), _directory(name)
         steps += [f"docker volume create {name}", f"rmdir {new}", f"cp -a {old} {new}"]
     steps.append(f"docker rm -v {_keeper(data)}")
@@ -85,7 +85,3 @@ def _directory(volume: str) -> str:
 
 def _keeper(data: LocalData) -> str:
     return shlex.quote(f"{data.service}-old-data")
-
-
-def _volume_name(service: str, path: str) -> str:
-    return f"{service}.{re.sub(r'[^A-Za-z0-9_.]+', '-', path).strip('-')}"

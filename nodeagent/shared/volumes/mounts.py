@@ -6,6 +6,7 @@ select mounts by that answer.
 
 from __future__ import annotations
 
+import hashlib
 import posixpath
 import re
 from collections.abc import Collection, Iterable, Mapping
@@ -52,6 +53,8 @@ _SYSTEM_FILES = re.compile(
 _LOGS = re.compile(r"/var/log/.+")
 # In a container, these are for files that a program can recreate (Filesystem Hierarchy Standard).
 _TEMPORARY_TARGETS = re.compile(r"(/dev|/run|/tmp|/var/cache|/var/run|/var/tmp)(/.*)?")
+_PLAIN_PATH = re.compile(r"(/[A-Za-z0-9_.]+)+")  # its name needs no digest to be unique
+_MAX_PATH_LENGTH = 60  # in a name
 # Types in the mount table, and in a volume's option `type`, that other machines can mount too.
 _SHARED_FILE_SYSTEM = re.compile(
     r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
@@ -235,3 +238,15 @@ def _normalized(path: str) -> str:
 
 def _is_true(labels: Mapping[str, str], name: str) -> bool:
     return str(labels.get(name)).lower() == "true"
+
+
+def volume_name(service: str, target: str) -> str:
+    """Return the name for a service's anonymous volume.
+
+    Running stacks have their data under these names. A service's name has no dot.
+    """
+    words = re.sub(r"[^A-Za-z0-9_.]+", "-", target).strip("-")
+    if _PLAIN_PATH.fullmatch(target) and len(words) <= _MAX_PATH_LENGTH:
+        return f"{service}.{words}"
+    digest = hashlib.sha256(target.encode()).hexdigest()[:8]
+    return f"{service}.{words[-_MAX_PATH_LENGTH:]}--{digest}"

@@ -9,10 +9,10 @@ import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy import rollback
-from nodeagent.laptop.deploy.anonymous_volumes import volume_name
 from nodeagent.laptop.deploy.deploy import Deployment
 from nodeagent.laptop.deploy.images import ImageContents
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.volumes.mounts import volume_name
 from tests.unit.branches import Killed
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
@@ -91,7 +91,7 @@ def test_an_anonymous_volume_survives_an_update(swarm, keys):
 def test_the_names_of_anonymous_volumes_are_stable_and_distinct():
     service = SwarmService.with_spec({"Name": "shop_db"})
     paths = ["/a/b", "/a-b", "/a b", "/a.b", "/é", "/è", "/a" * 50, "/b" + "/a" * 50]
-    names = [volume_name(service, path) for path in paths]
+    names = [volume_name(service.name, path) for path in paths]
     assert names[:2] == ["shop_db.a-b", "shop_db.a-b--" + names[1][-8:]]
     assert len(set(names)) == len(paths)
     assert all(re.fullmatch(r"[A-Za-z0-9_.-]{1,100}", name) for name in names)
