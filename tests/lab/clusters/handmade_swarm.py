@@ -12,8 +12,9 @@ from typing import Any
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers import traffic
+from tests.lab.observers.diagnosis import diagnose
 from tests.lab.rig import images, pages
-from tests.lab.rig.host import LabError, wait_until
+from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
@@ -147,8 +148,14 @@ def assert_without_nodeagent(made: Handmade) -> None:
 
 
 def assert_healthy(machine: Machine) -> None:
-    said = machine.run("nodeagent", "diagnose", "--wait=90", check=False, timeout_s=180)
-    assert said.returncode == 0, said.stdout
+    """The only finding is that the Swarm's ports are still open, as its owner has left them."""
+
+    def has_no_other_finding() -> bool | Waiting:
+        rows = diagnose(machine)[1]["checks"]
+        found = {row["id"]: row for row in rows if row["status"] in ("fail", "warn", "unknown")}
+        return found.keys() <= {"host.net.exposure"} or Waiting(found)
+
+    wait_until(has_no_other_finding, 90, f"{machine.name} to be healthy", pause_s=2)
 
 
 @contextlib.contextmanager
