@@ -101,7 +101,8 @@ def test_nothing_gets_out_and_the_data_is_checked(owner: Owner) -> None:
         assert not has_called(node)
     checks = json.loads(worker.sh("nodeagent diagnose --json", check=False))["checks"]
     faults = [each["cause"] for each in checks if each["status"] in ("fail", "warn")]
-    assert all("service exposed" in cause for cause in faults), faults
+    effects = ("service exposed", f"does not reach {GATEWAY}")  # of the isolation itself
+    assert all(any(each in cause for each in effects) for cause in faults), faults
 
 
 def test_nothing_gets_out_after_a_reboot_or_a_flush_of_the_firewall(owner: Owner) -> None:
