@@ -92,7 +92,7 @@ class Manager:
             host.engine,
             query=self._query,
             swarm_services=lambda: [self.service] if self.service else [],
-            swarm_service_tasks=lambda: self.calls.append("tasks") or self.tasks,  # type: ignore[func-returns-value]
+            swarm_service_tasks=self._list_tasks,
             swarm_nodes=lambda: nodes,
             swarm_update_service=lambda _service, spec: self._store("update", spec),
             swarm_create_service=lambda spec: self._store("create", spec),
@@ -141,6 +141,10 @@ class Manager:
         if not self.refusal:
             self.service = SwarmService({"ID": "s1", "Spec": spec})
         return self.refusal
+
+    def _list_tasks(self):
+        self.calls.append("tasks")
+        return self.tasks
 
     def _remove(self, _service: SwarmService) -> bool:
         self.calls.append("remove")

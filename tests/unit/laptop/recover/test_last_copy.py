@@ -34,7 +34,7 @@ from tests.unit.laptop.nodes import Killed
 from tests.unit.laptop.recover.test_recover import (
     ADVICE,
     Site,
-    _in_one_thread,  # noqa: F401  a fixture
+    _in_one_thread,  # noqa: F401  importing this autouse fixture applies it here
     make_rounds,
 )
 from tests.unit.simulation.engine import EXPIRED, SWARM_LOG
