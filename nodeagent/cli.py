@@ -28,6 +28,7 @@ from typing import ClassVar, TextIO
 from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser, with_current_command
 from nodeagent.commands.relay import find_relay
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
@@ -98,9 +99,7 @@ def _run(argv: Sequence[str]) -> int:
         except KeyboardInterrupt:
             standard_streams.interruptions.end()
             if is_changing:
-                import shlex
-
-                again = shlex.join(["nodeagent", *argv])
+                again = shell_command("nodeagent", *argv)
                 print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
             return 130  # as shells report SIGINT
 

@@ -46,6 +46,7 @@ from nodeagent.agent.departure import (
 )
 from nodeagent.agent.steps import consul_config
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.shared.disruption import (
     Objection,
@@ -118,7 +119,7 @@ def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> 
 
 
 def _block_on_last_copy(spec: NodeSpec) -> Plan:
-    uninstall = shlex.join(["nodeagent", "uninstall", spec.cluster])
+    uninstall = shell_command("nodeagent", "uninstall", spec.cluster)
     return block(
         f"{LAST_COPY}, so its services and secrets would be lost",
         fix=f"first start or add another server; to remove the whole cluster, on your computer: "

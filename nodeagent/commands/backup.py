@@ -23,6 +23,7 @@ from nodeagent.commands.cluster_argument import (
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -271,7 +272,7 @@ def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None
     if kind == "service" and any(each.name == name for each in job.host.engine.swarm_services()):
         raise RefusedError(
             f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
-            f"restore its volumes, run: {restore_advice.command(directory, name)}"
+            f"restore its volumes, run: {shell_command('nodeagent', 'restore', directory, name)}"
         )
     given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
     RestoreOperation(job.spec, job.host, job.tools, request, say, given_backup=given).run()

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import UsageError
 from nodeagent.machine.terminal import confirm
 
@@ -122,7 +123,8 @@ def _read_targets(
     from nodeagent.laptop.machines import machine_list
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
-        raise UsageError(f"name a list of machines: {directory.command('bootstrap', 'FILE')}")
+        bootstrap = shell_command("nodeagent", "bootstrap", directory.path, "FILE")
+        raise UsageError(f"name a list of machines: {bootstrap}")
     servers = [name for name in arguments.servers.split(",") if name]
     if logins := _logins(arguments):
         return machine_list.from_logins(logins, servers, directory.machines())

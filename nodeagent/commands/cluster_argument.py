@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def open_cluster(path: Path) -> RemoteCluster:
     if not machines:
         raise UsageError(
             f"{path} has no list of machines; this adds the list, without changing running nodes: "
-            f"{directory.command('bootstrap', 'MACHINES')}"
+            f"{shell_command('nodeagent', 'bootstrap', directory.path, 'MACHINES')}"
         )
     client = SshClient(directory.known_hosts_file)
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)

@@ -34,6 +34,7 @@ from nodeagent.commands.cluster_argument import (
 )
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
@@ -422,7 +423,9 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
     if arguments.json:
         print(json.dumps(diagnose.as_json(verdict, took_s), indent=2))
         return verdict.outcome
-    command = cluster.directory.command("diagnose", *filter(None, [arguments.service]))
+    command = shell_command(
+        "nodeagent", "diagnose", cluster.directory.path, *filter(None, [arguments.service])
+    )
     text = diagnose.as_text(verdict, _terminal(), took_s, is_all=arguments.all, command=command)
     sys.stdout.write(text)
     return verdict.outcome
@@ -438,7 +441,7 @@ def explain_service(cluster: RemoteCluster, word: str) -> None:
     reports = diagnose.with_servers_advice(cluster, reports, word)
     verdict = diagnose.judge_cluster_service(diagnose.without_waiting(reports), word)
     if verdict.outcome in ("fail", "warn"):
-        command = cluster.directory.command("diagnose", word)
+        command = shell_command("nodeagent", "diagnose", cluster.directory.path, word)
         text = diagnose.as_text(verdict, _terminal(), took_s, is_all=False, command=command)
         sys.stdout.write(text)
 
@@ -465,7 +468,7 @@ def _diagnose_node(
             break
     if isinstance(answer, HostError):
         raise answer
-    command = cluster.directory.command("diagnose", "--node", machine.name)
+    command = shell_command("nodeagent", "diagnose", cluster.directory.path, "--node", machine.name)
     location = diagnose.fix_location([machine])
     _print_report(arguments, answer.verdict, service, answer.data, answer.took_s, command, location)
     return (service or answer.verdict).outcome

@@ -17,6 +17,7 @@ from nodeagent.commands.cluster_argument import (
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
@@ -109,7 +110,8 @@ def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | 
     cluster = open_cluster(directory)
     if node is None:
         options = ["--back"] if arguments.back else []
-        raise UsageError(f"name the node: {cluster.directory.command('drain', *options, 'NODE')}")
+        drain = shell_command("nodeagent", "drain", cluster.directory.path, *options, "NODE")
+        raise UsageError(f"name the node: {drain}")
     return drain_node(
         cluster,
         node,

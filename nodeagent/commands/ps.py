@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
-from nodeagent.core.control_characters import one_line, one_line_each
+from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import Exit
 from nodeagent.core.quantities import format_duration
 from nodeagent.core.wrap_text import columns, lay_out_table
@@ -51,16 +51,18 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.applications.ps import read_overview
 
     cluster = open_cluster(arguments.directory)
-    command = cluster.directory.command
+    directory = cluster.directory.path
     overview = read_overview(cluster, arguments.name)
     if arguments.json:
         print(json.dumps(one_line_each(to_json(overview)), indent=2))
     elif not overview.services:
-        say(f"Nothing is deployed. To deploy a stack, run: {command('deploy', 'FILE')}")
+        deploy = shell_command("nodeagent", "deploy", directory, "FILE")
+        say(f"Nothing is deployed. To deploy a stack, run: {deploy}")
     else:
         print("\n\n".join("\n".join(table) for table in _tables(overview)))
         if failing := [each.name for each in overview.services if _needs_diagnosis(each)]:
-            say(f"\nTo see why, run: {command('diagnose', one_line(failing[0]))}")
+            diagnose = shell_command("nodeagent", "diagnose", directory, failing[0])
+            say(f"\nTo see why, run: {diagnose}")
     if overview.volumes_error:
         say_on_stderr(f"nodeagent: {overview.volumes_error}")
         return Exit.WAITING

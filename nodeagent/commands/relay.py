@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from nodeagent.commands.cluster_argument import is_cluster_directory, open_cluster
 from nodeagent.commands.command_table import PUBLIC_COMMANDS
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, UsageError
 
 STATE_AFTER = {"pause": "paused", "resume": "not paused"}
@@ -46,7 +47,8 @@ class Relay(NamedTuple):
                 cluster.say(describe_unlisted(cluster, unlisted, "not changed"))
             if command == "pause":
                 option = ["--node", self.node] if self.node else []
-                cluster.say(f"To end the pause: {cluster.directory.command('resume', *option)}")
+                resume = shell_command("nodeagent", "resume", cluster.directory.path, *option)
+                cluster.say(f"To end the pause: {resume}")
             return exit_code
 
         machine = machines[0] if self.node else find_server(cluster)[0]
@@ -58,7 +60,7 @@ class Relay(NamedTuple):
             confirm_forget(arguments)
         exit_code = relay.run_on(cluster, machine, words)
         if subcommand == "rotate" and exit_code == Exit.OK:
-            push = cluster.directory.command("push")
+            push = shell_command("nodeagent", "push", cluster.directory.path)
             cluster.say(f"To renew the directory's keys and user-data: {push}")
         return exit_code
 
@@ -115,12 +117,12 @@ def _refusal(relay: Relay) -> UsageError:
     name = relay.words[0]
     directory = shlex.quote(str(relay.directory))
     node = [relay.node] if relay.node else []
-    on_node = shlex.join(
-        ["nodeagent", "ssh", str(relay.directory), *node, "--", "nodeagent", *relay.words]
+    on_node = shell_command(
+        "nodeagent", "ssh", relay.directory, *node, "--", "nodeagent", *relay.words
     )
     # With --node, do not suggest `uninstall`, which would reset all nodes.
     command = COMMANDS_FOR_A_CLUSTER.get("leave" if name == "reset" and node else name, "")
-    command = command.replace("NODE", shlex.join(node) or "NODE").replace("CLUSTER", directory)
+    command = command.replace("NODE", shell_command(*node) or "NODE").replace("CLUSTER", directory)
     command = command or on_node
     name = "secrets new" if name == "secrets" else name
     return UsageError(f"{name} does not take a cluster directory; for a cluster, run: {command}")

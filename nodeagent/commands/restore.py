@@ -23,6 +23,7 @@ from nodeagent.commands.on_server import (
     relay_to_server,
 )
 from nodeagent.commands.parser import add_command
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.terminal import confirm
 
@@ -202,14 +203,13 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
 
 
 def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory: str) -> None:
-    from nodeagent.shared.backups import restore_advice
     from nodeagent.shared.reports import restore_list
 
     if arguments.json:
         print(restore_list.as_json(stored))
         return
     for line in restore_list.lines(
-        stored, restore_advice.command(directory), is_short=not arguments.list
+        stored, shell_command("nodeagent", "restore", directory), is_short=not arguments.list
     ):
         say(line)
 

@@ -7,7 +7,6 @@ cluster.
 from __future__ import annotations
 
 import argparse
-import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.terminal import confirm
 
@@ -101,7 +101,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "
-        f"{shlex.join(['nodeagent', 'user-data', '--secrets', str(file)])} passes the required "
+        f"{shell_command('nodeagent', 'user-data', '--secrets', file)} passes the required "
         "keys to new machines"
     )
     return Exit.OK

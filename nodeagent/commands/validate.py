@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_installation
 from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
 
 if TYPE_CHECKING:
@@ -207,7 +208,7 @@ def _load_cluster_file(file: Path) -> Cluster:
     message = f"lacks {', '.join(missing)}: bootstrap adds what is missing, but user-data needs it"
     hint = "for bootstrap, save it as NAME/cluster.yaml, and run nodeagent validate NAME"
     if file.name == "cluster.yaml":
-        command = shlex.join(["nodeagent", "validate", str(file.parent)])
+        command = shell_command("nodeagent", "validate", file.parent)
         hint = f"for bootstrap, check its directory: {command}"
     raise SpecError((*problems, Problem(str(file), None, "", message, hint)))
 

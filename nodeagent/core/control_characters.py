@@ -4,13 +4,14 @@ Much of what nodeagent prints comes from elsewhere: other machines, containers, 
 facts. Control characters in it could make a terminal erase lines, hide text, or inject input. So
 the standard streams pass everything through `sanitize` (machine/standard_streams.py), and
 no command has to handle it. The program marks its own sequences with `trusted`, which cannot be
-forged.
+forged. A command that we print has to keep such characters, so `shell_command` escapes them.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 from typing import Any
 
 _TRUSTED_ESCAPE = f"\x1b{os.urandom(8).hex()}"  # replaces the escape character; random per process
@@ -48,3 +49,28 @@ def one_line_each(data: Any) -> Any:
     if isinstance(data, list):
         return [one_line_each(value) for value in data]
     return data
+
+
+def shell_command(*words: str | int | os.PathLike[str]) -> str:
+    """Return a command to print: one line, which a shell splits into exactly these words.
+
+    Join several with the shell's operators for a pipeline or a list.
+    """
+    return " ".join(_shell_word(str(word)) for word in words)
+
+
+def _shell_word(word: str) -> str:
+    if word.isprintable():
+        return shlex.quote(word)
+    # Not $'…' throughout, which dash lacks. But "$(…)" drops the newlines at its end.
+    start = word.rstrip("\n")
+    escaped = "".join(map(_escape_for_printf, start))
+    return f"\"$(printf %b '{escaped}')\"" + r"$'\n'" * (len(word) - len(start))
+
+
+def _escape_for_printf(character: str) -> str:
+    if character.isprintable() and character not in "\\'\"!":
+        return character
+    is_raw_byte = "\udc80" <= character <= "\udcff"  # of a file name that is not UTF-8
+    encoded = character.encode(errors="surrogateescape" if is_raw_byte else "replace")
+    return "".join(f"\\0{byte:03o}" for byte in encoded)

@@ -7,10 +7,10 @@ lists the rules that every fix follows.
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import replace
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import CLOCK
 from nodeagent.diagnose.engine.data_root import UNRESTARTED
 from nodeagent.diagnose.engine.facts import OPTIONS_FILE, options_in, running_options
@@ -36,7 +36,7 @@ def move_away_command(facts: Facts, path: object) -> Fix:
     """
     clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
-    return safe(shlex.join(["mv", "-nT", str(path), f"{path}.{seconds}"]))
+    return safe(shell_command("mv", "-nT", str(path), f"{path}.{seconds}"))
 
 
 def with_fixes_of_blocked_steps(verdict: Verdict, facts: Facts) -> Verdict:
@@ -91,7 +91,7 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
             evidence = (*finding.evidence, WOULD_NOT_START)
             finding = replace(finding, evidence=evidence, fix=(), look=look)
         elif containers_to_start:
-            start = safe(f"docker start {shlex.join(containers_to_start)}")
+            start = safe(f"docker start {shell_command(*containers_to_start)}")
             finding = replace(finding, fix=(*finding.fix, start))
         results.append(replace(result, finding=finding))
     return replace(verdict, results=tuple(results))

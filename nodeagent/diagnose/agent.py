@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import (
     CLOCK,
@@ -139,13 +139,13 @@ def _check_secrets(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{next(iter(readable))} can be read by users other than root: it holds keys",
             evidence=tuple(f"stat {path}: mode {mode:o}" for path, mode in readable.items()),
-            fix=tuple(safe(shlex.join(["chmod", "go=", path])) for path in readable),
+            fix=tuple(safe(shell_command("chmod", "go=", path)) for path in readable),
             explains=("ag.status",),
         )
     elif foreign:
         yield failure(
             cause=f"{foreign[0]} does not belong to root",
-            fix=tuple(safe(shlex.join(["chown", "root:", path])) for path in foreign),
+            fix=tuple(safe(shell_command("chown", "root:", path)) for path in foreign),
         )
 
 
@@ -163,7 +163,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
                 layer="host",  # for example, systemd treats an empty unit file as masked
             )
     for path, (mode, owner) in facts.if_collected(WRITABLE_BY_OTHERS, {}).items():
-        fix = shlex.join(["chown", "root:root", path] if owner else ["chmod", "go-w", path])
+        fix = shell_command(*(["chown", "root:root", path] if owner else ["chmod", "go-w", path]))
         # Only a warning: mode 0664 is common, and harmless if root is the group's only member.
         yield warning(
             cause=f"{path} can be changed by users other than root",

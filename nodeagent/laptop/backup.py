@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
@@ -62,7 +63,7 @@ def read_listing_if_possible(cluster: RemoteCluster) -> BackupListing | None:
 def listed_name(cluster: RemoteCluster, file: Path) -> str:
     """Return the name of a backup on the nodes; raises UsageError if `file` is not such a name."""
     if backup_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
-        backup = cluster.directory.command("backup")
+        backup = shell_command("nodeagent", "backup", cluster.directory.path)
         raise UsageError(
             f"{file} is not a name that `{backup}` lists; to open a file "
             "on this computer, leave out the cluster's directory and give --secrets"
@@ -76,7 +77,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     # A name becomes a path on this computer, so only well-formed ones count.
     names = backup_names.backup_names([backup.name for backup in listing.backups])
     if not names:
-        command = cluster.directory.command("backup", "--now")
+        command = shell_command("nodeagent", "backup", cluster.directory.path, "--now")
         raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
     return names[-1]
 

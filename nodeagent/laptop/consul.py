@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import IO
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import UsageError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.relay import run_on
@@ -48,7 +49,9 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
     stdin = None if files else open_input(file)
     if stdin is None:
         problem = "only one file can be sent" if files else f"cannot read {file} on this computer"
-        on_node = cluster.directory.command("ssh", machine.name, "--", "nodeagent", *command)
+        on_node = shell_command(
+            "nodeagent", "ssh", cluster.directory.path, machine.name, "--", "nodeagent", *command
+        )
         raise UsageError(f"{problem}; for files on {machine.name}: {on_node}")
     command[position] = command[position].removesuffix(file) + "/dev/stdin"
     with stdin:

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
@@ -565,7 +565,7 @@ def _ssh_findings(
             fix.insert(0, safe(f"otherwise {start}" if is_quorum_lost else start))
             if not (is_nobody_examined or is_quorum_lost):
                 fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
-                logins = [shlex.join([each.name, each.ssh]) for each in machines]
+                logins = [shell_command(each.name, each.ssh) for each in machines]
                 fix += [loses_data(f"nodeagent add {directory} {e} --replace") for e in logins]
         if is_quorum_lost and status == "fail":
             fix[:0] = [

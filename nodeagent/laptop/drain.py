@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
@@ -43,7 +44,7 @@ def drain_node(
         options.append("--force")
     words = ["drain", *options, node]
 
-    here = cluster.directory.command("drain")
+    here = shell_command("nodeagent", "drain", cluster.directory.path)
     return follow_command(
         cluster, server, *words, reword=lambda line: line.replace(ON_SERVER, here)
     )
@@ -55,9 +56,10 @@ def _check_data(cluster: RemoteCluster, server: Target, machine: Target) -> None
         return
     state = node_state.answered(node_state.read_states(cluster, [server])).get(server)
     if state is None or not state.is_classic:  # a server of a classic Swarm gives its own reason
+        diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
         raise RefusedError(
             f"{machine.name} was not drained, because no manager of the Swarm can say which "
-            f"services have data on it: see {cluster.directory.command('diagnose')}"
+            f"services have data on it: see {diagnose}"
         )
 
 
@@ -72,5 +74,6 @@ def _node_name(
             node_name = node.name
     is_known = may_be_gone or any(node.name == node_name for node in state.nodes)
     if not is_known or not re.fullmatch(NODE_NAME_PATTERN, node_name):  # it could be an option
-        raise RefusedError(f"no node is called {name!r}: see {cluster.directory.command('status')}")
+        command = shell_command("nodeagent", "status", cluster.directory.path)
+        raise RefusedError(f"no node is called {name!r}: see {command}")
     return node_name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.ssh.cluster import RemoteCluster, relay_command
@@ -21,9 +22,10 @@ def is_on(cluster: RemoteCluster) -> bool:
 def check_is_off(directory: ClusterDirectory) -> None:
     """Refuse if encryption is on: removing the tunnel node by node would partition the Swarm."""
     if is_in_settings(directory):
+        push = shell_command("nodeagent", "push", directory.path)
         raise RefusedError(
             "the Swarm's nodes would not reach each other meanwhile: first set network.encryption "
-            f"to off in {directory.cluster_yaml().path}, and run {directory.command('push')}"
+            f"to off in {directory.cluster_yaml().path}, and run {push}"
         )
 
 

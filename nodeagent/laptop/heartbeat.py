@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Problem, Secret, SpecError
 from nodeagent.laptop.directory.directory import HEARTBEAT_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -66,7 +67,7 @@ def push_url(
     shell.run(
         server.ssh, STORE_SCRIPT, *arguments, stdin=text.encode(), timeout_s=COMMAND_TIMEOUT_S
     )
-    status = directory.command("status")
+    status = shell_command("nodeagent", "status", directory.path)
     say(
         f"The heartbeat has a new address. To see its calls: {status}"
         if text

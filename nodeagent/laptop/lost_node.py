@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
@@ -91,9 +91,10 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
     if node.is_down:
         return node
     if not node.has_quorum:
+        recover = shell_command("nodeagent", "recover", cluster.directory.path)
         raise RefusedError(
             f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
-            f"that are off. If they are lost, run: {cluster.directory.command('recover')}"
+            f"that are off. If they are lost, run: {recover}"
         )
     raise RefusedError(
         f"the cluster says that {name} is running, so nothing was changed: if you have just "

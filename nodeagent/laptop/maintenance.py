@@ -19,7 +19,7 @@ from functools import cached_property
 from typing import Literal
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, NodeagentError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
@@ -323,7 +323,7 @@ class Maintenance:
                 self._show(outage, f"wait for the maintenance lock: {holder}")
             if waited_s >= self.timeout_s:
                 break
-        status = self.cluster.directory.command("status", "--watch")
+        status = shell_command("nodeagent", "status", self.cluster.directory.path, "--watch")
         raise RefusedError(
             f"{outage.machine.name} was not changed, because {shown or 'the lock is contended'}: "
             f"run this again when that has ended. To follow it: {status}"
@@ -457,7 +457,7 @@ class Maintenance:
         if outage.drain == "attempt":
             self.cluster.say(problem)
             return
-        force = self.cluster.directory.command("drain", name, "--force")
+        force = shell_command("nodeagent", "drain", self.cluster.directory.path, name, "--force")
         raise RefusedError(f"{problem}. It was not changed; correct that, or first run {force}")
 
     def _undrain(self, machine: Target) -> None:
@@ -529,7 +529,7 @@ class Maintenance:
         line = one_line(f"{service} is not waited for: it needs {node.name}, which is")
         if node.availability == "active":
             return f"{line} down."
-        back = one_line(self.cluster.directory.command("drain", node.name, "--back"))
+        back = shell_command("nodeagent", "drain", self.cluster.directory.path, node.name, "--back")
         return f"{line} drained. To end that, run: {back}"
 
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
@@ -97,7 +98,7 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
             raise RefusedError(f"{machine.name} is not a node: name the other machines")
         node_state.refuse_paused(cluster, machine, state)
         if state.has_autolock:
-            log_in = cluster.directory.command("ssh", machine.name)
+            log_in = shell_command("nodeagent", "ssh", cluster.directory.path, machine.name)
             raise RefusedError(
                 "the Swarm has autolock, so reboot its servers yourself, one at a time: log in "
                 f"with {log_in}, run `reboot`, log in again, and run `docker swarm unlock`"
@@ -117,10 +118,11 @@ def _begin_or_continue(maintenance: Maintenance, machines: Sequence[Target]) -> 
         return _Reboots(tuple(boot_ids), boot_ids, now)
     if names == listed.intersection(earlier.requested) or names.issubset(left):
         return earlier
-    command = cluster.directory.command
+    reboot = shell_command("nodeagent", "reboot", cluster.directory.path, *left)
+    delete = shell_command("nodeagent", "consul", cluster.directory.path, "kv", "delete", key)
     raise RefusedError(
         f"an earlier reboot of other nodes has not finished. To continue it, run: "
-        f"{command('reboot', *left)}\nTo abandon it, run: {command('consul', 'kv', 'delete', key)}"
+        f"{reboot}\nTo abandon it, run: {delete}"
     )
 
 
@@ -159,7 +161,9 @@ def _reboot_all(maintenance: Maintenance, outages: Sequence[Outage], reboots: _R
             maintenance.consul.transact(Op("set", key, text) if left else Op("delete", key))
         except (RefusedError, HostError):
             names = [each.machine.name for each in outages[position:]]
-            command = maintenance.cluster.directory.command("reboot", *names)
+            command = shell_command(
+                "nodeagent", "reboot", maintenance.cluster.directory.path, *names
+            )
             maintenance.cluster.say(f"The reboots have stopped. To continue, run: {command}")
             raise
 
@@ -205,5 +209,5 @@ def _wait_for_other_boot(
 
 
 def _not_back_error(cluster: RemoteCluster, machine: Target, problem: str) -> RefusedError:
-    diagnose = cluster.directory.command("diagnose")
+    diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
     return RefusedError(f"{machine.name} is not back from its reboot: {problem}; see {diagnose}")

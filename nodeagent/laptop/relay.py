@@ -8,6 +8,7 @@ from functools import partial
 from typing import IO
 
 from nodeagent.core import paths, wrap_text
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -82,7 +83,9 @@ def run_on_server(
     try:
         server, _ = find_server(cluster)
     except NoMachineAnswers as error:
-        command = cluster.directory.command("restore", "--machines", "FILE")
+        command = shell_command(
+            "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
+        )
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
@@ -92,6 +95,6 @@ def run_on_server(
             server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
         )
         if known.exit_code != 0:
-            upgrade = cluster.directory.command("push", "--upgrade")
+            upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
             raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
     return exit_code

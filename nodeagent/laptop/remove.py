@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
@@ -60,7 +60,7 @@ def run(pusher: Pusher, request: RemoveRequest) -> None:
     elif is_removed:
         cluster.say(Done(f"{name} is removed."))
     else:
-        again = cluster.directory.command("remove", name, "--destroyed")
+        again = shell_command("nodeagent", "remove", cluster.directory.path, name, "--destroyed")
         cluster.say(f"{name} is off the list, but is still a member. To remove it later: {again}")
 
 
@@ -155,7 +155,7 @@ def _wait_until_removed(cluster: RemoteCluster, name: str, *, is_classic: bool) 
         lost = lost_node.ask_about_lost_node(cluster, name)
         if lost.has_quorum and (lost.is_swarm_listed or is_classic) and not lost.entries:
             return
-    hint = f"see {cluster.directory.command('diagnose')}"
+    hint = f"see {shell_command('nodeagent', 'diagnose', cluster.directory.path)}"
     raise HostError("remove", name, "the servers have not removed it yet", hint)
 
 
@@ -173,7 +173,8 @@ def _show_restore_commands(cluster: RemoteCluster, name: str) -> None:
     try:
         listing = disruption.ask_servers(cluster, servers).listing
     except HostError:
-        cluster.say(f"If {name} had volumes, see: {cluster.directory.command('diagnose')}")
+        diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
+        cluster.say(f"If {name} had volumes, see: {diagnose}")
         return
     locations = volumes.read_locations(cluster, servers, listing)
     onto = next(iter(pins.suitable_nodes([], listing.nodes)), "NODE")
@@ -207,7 +208,7 @@ def _check_answers(
 def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
     return RefusedError(
         f"{machine.name} is the only server: first add another one, or remove the whole "
-        f"cluster with {cluster.directory.command('uninstall')}"
+        f"cluster with {shell_command('nodeagent', 'uninstall', cluster.directory.path)}"
     )
 
 
@@ -375,5 +376,5 @@ class _Removal:
                 self.pusher.check(back)
                 self.pusher.carry_out(back, self.lock)
         except NodeagentError as error:
-            push = cluster.directory.command("push")
+            push = shell_command("nodeagent", "push", cluster.directory.path)
             cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import volumes
@@ -73,7 +74,9 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             f"--role, and change it afterwards in {machines_file}"
         )
     if cluster.servers == [old]:
-        restore = cluster.directory.command("restore", "--machines", "FILE")
+        restore = shell_command(
+            "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
+        )
         raise RefusedError(
             f"{old.name} is the only server, so a new one needs the cluster's backup: {restore}"
         )
@@ -82,7 +85,7 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
         if any(facts.is_node for facts in answers.values()):
             raise RefusedError(
                 f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it: "
-                f"{cluster.directory.command('remove', old.name)}"
+                f"{shell_command('nodeagent', 'remove', cluster.directory.path, old.name)}"
             )
 
 

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, Problem, SpecError
 from nodeagent.laptop.deploy.read.variables import read_env_file, read_text
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -109,7 +110,8 @@ def try_storage(
     elif result.exit_code != 0:
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
-        hint = f"correct {files}, and run: {cluster.directory.command('push')}"
+        push = shell_command("nodeagent", "push", cluster.directory.path)
+        hint = f"correct {files}, and run: {push}"
         raise HostError("use", "the storage", failure_cause(result), hint)
 
 

@@ -7,7 +7,6 @@ server reads the storage. Only restic is installed on that server until the choi
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property, partial
@@ -16,7 +15,7 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
@@ -154,7 +153,7 @@ class ClusterRestore:
         answers = self.bootstrap.inspector.inspect_reachable(listed)
         for server in listed:
             if server.name in answers and answers[server.name].is_node:
-                rehearse = shlex.join([*self.command, *self.selection.words, "--rehearse"])
+                rehearse = shell_command(*self.command, *self.selection.words, "--rehearse")
                 raise RefusedError(
                     f"{server.name} still runs at {server.ssh}, and two clusters would fight over "
                     "the workers and the storage. Continue from that server, which has newer data "
@@ -195,8 +194,8 @@ class ClusterRestore:
                 raise RefusedError(
                     f"{name} is a node of a rehearsal {'without' if is_isolated else 'with'} "
                     f"{rehearsal.OPTION}. To remove that rehearsal, and start this one:\n"
-                    f"  {shlex.join(['nodeagent', 'uninstall', str(own.path)])}\n"
-                    f"  {shlex.join([*self.command, *self.selection.words])}"
+                    f"  {shell_command('nodeagent', 'uninstall', own.path)}\n"
+                    f"  {shell_command(*self.command, *self.selection.words)}"
                 )
         settings = dict(own.cluster_yaml().content or {})
         if settings.pop("rehearsal_isolation", True) != self.is_isolated:
@@ -269,10 +268,10 @@ class ClusterRestore:
             del resume[position : position + 2]
         return RefusedError(
             "a restore with another --at, --from or --file has already begun on these machines.\n"
-            f"To continue it:\n  {shlex.join(resume)}\n"
+            f"To continue it:\n  {shell_command(*resume)}\n"
             "To remove that cluster from the machines, and restore this backup instead:\n"
-            f"  {shlex.join(['nodeagent', 'uninstall', str(self.bootstrap.directory.path)])}\n"
-            f"  {shlex.join([*self.command, *self.selection.words])}"
+            f"  {shell_command('nodeagent', 'uninstall', self.bootstrap.directory.path)}\n"
+            f"  {shell_command(*self.command, *self.selection.words)}"
         )
 
     def _choose_cluster(self, stored: StoredBackups) -> ClusterBackup:

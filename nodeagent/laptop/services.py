@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Sequence
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
@@ -27,7 +27,7 @@ class ServicesDown(RefusedError):
 
     def __init__(self, cluster: RemoteCluster, left: Sequence[ServiceState], context: str) -> None:
         self.names = one_line(", ".join(each.name[:64] for each in left))
-        diagnose = cluster.directory.command("diagnose", one_line(left[0].name[:64]))
+        diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, left[0].name[:64])
         lines = [f"{context}, but these services are not up:", *(f"  {each}" for each in left)]
         super().__init__("\n".join([*lines, f"To see why, run: {diagnose}"]))
 
@@ -111,5 +111,5 @@ class RemoteServices:
                     report = node_state.read_swarm(self.cluster, server)
                     if report.nodes:
                         return report.listing, report.now
-        hint = f"see {self.cluster.directory.command('diagnose')}"
+        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
         raise HostError("list", "the services", "no server answers for the Swarm", hint)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
@@ -120,7 +120,7 @@ def choose_task(
             problems.append(f"its node {node.name} is {node.state}")
     place = f" on {node_name}" if node_name else ""
     reason = "; ".join(problems) or "none runs"
-    diagnose = cluster.directory.command("diagnose", service.name)
+    diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, service.name)
     message = one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
     raise RefusedError(f"{message}\n{if_none_runs}" if if_none_runs and not problems else message)
 

@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import Annotated, Any, Literal
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import fix_columns, wrap_paragraph
@@ -156,7 +157,7 @@ def find_unlisted_nodes(cluster: RemoteCluster, servers: Sequence[Target]) -> di
 
 
 def describe_unlisted(cluster: RemoteCluster, names: Iterable[str], outcome: str) -> str:
-    add = cluster.directory.command("add", "NAME", "LOGIN")
+    add = shell_command("nodeagent", "add", cluster.directory.path, "NAME", "LOGIN")
     machines_file = cluster.directory.machines_file
     return f"{', '.join(names)}: not in {machines_file}, and {outcome}; to list a node: {add}"
 
@@ -225,7 +226,7 @@ class ClusterStatusReader:
 
     def text(self, status: JsonObject, columns: int) -> str:
         """Return the result of the last `read` for a terminal `columns` wide."""
-        recover = self._cluster.directory.command("recover")
+        recover = shell_command("nodeagent", "recover", self._cluster.directory.path)
         if self._error is not None:
             lines = [f"{self._error.cause}:"]
             for line in self._error.lines:
@@ -243,11 +244,12 @@ class ClusterStatusReader:
             services_command=machine.login.command_line("nodeagent services"),
             read_on=machine.name,
             recover_command=recover,
-            diagnose_command=self._cluster.directory.command("diagnose"),
+            diagnose_command=shell_command("nodeagent", "diagnose", self._cluster.directory.path),
         )
         if all(node["state"] == "ready" for node in status["nodes"]):
             return table
-        advice = f"to find the cause: {self._cluster.directory.command('diagnose')}"
+        diagnose = shell_command("nodeagent", "diagnose", self._cluster.directory.path)
+        advice = f"to find the cause: {diagnose}"
         return _join_lines([table, *wrap_paragraph(advice, columns)])
 
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
@@ -81,7 +81,7 @@ def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
         words += ["--without", name]
     if request.is_forced:
         words.append("--force")
-    return cluster.directory.command("uninstall", *words, "--yes")
+    return shell_command("nodeagent", "uninstall", cluster.directory.path, *words, "--yes")
 
 
 def describe_uninstall(
@@ -106,7 +106,7 @@ def describe_uninstall(
             "stays, with its original options, its images and its volumes."
         )
     paragraphs.append(_describe_services(cluster, states))
-    download = cluster.directory.command("backup", "--download", ".")
+    download = shell_command("nodeagent", "backup", cluster.directory.path, "--download", ".")
     advice = "" if is_confirmed else f" To keep the newest one, first run: {download}"
     paragraphs.append(f"The backups on the nodes are deleted.{advice}")
     if unlisted := find_unlisted_nodes(cluster, node_state.servers_in(states)):
@@ -160,10 +160,11 @@ def check(
     if adopted:
         encryption.check_is_off(directory)
     if adopted and not any(machine.role == "server" for machine in adopted):
+        command = shell_command("nodeagent", "push", directory.path)
         raise RefusedError(
             "the adopted Swarm is to keep running, and none of these adopted nodes is a manager: "
             f"{', '.join(machine.name for machine in adopted)}. Give one the role server in "
-            f"{directory.machines_file}, and run {directory.command('push')}"
+            f"{directory.machines_file}, and run {command}"
         )
     # A machine on which an interrupted run has stopped the agent has left already.
     running = [machine for machine, state in states.items() if state.status.is_running]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
@@ -52,7 +53,7 @@ def read(cluster: RemoteCluster) -> UpdateList:
         file = cluster.directory.cluster_yaml().path
         raise RefusedError(
             f"{server.name} has no window for updates: add `updates: {{window: 02:00-05:00}}` to "
-            f"{file}, and run {cluster.directory.command('push')}"
+            f"{file}, and run {shell_command('nodeagent', 'push', cluster.directory.path)}"
         ) from error
     return UpdateList(
         node=listed.node,
@@ -60,7 +61,9 @@ def read(cluster: RemoteCluster) -> UpdateList:
         due_by_node={node.name: node.due for node in listed.nodes},
         held=listed.held,
         check_error=listed.trouble,
-        next_action=_next_action(listed.sentence, cluster.directory.command("update", "--now")),
+        next_action=_next_action(
+            listed.sentence, shell_command("nodeagent", "update", cluster.directory.path, "--now")
+        ),
         updating_node=listed.turn,
         stop_reason=listed.stopped,
     )
@@ -84,4 +87,6 @@ def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
             raise
         run_command(cluster, server, "update", "--now")  # an earlier release, which needs no flag
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
-    cluster.say(f"to follow them: {cluster.directory.command('status', '--watch')}")
+    cluster.say(
+        f"to follow them: {shell_command('nodeagent', 'status', cluster.directory.path, '--watch')}"
+    )

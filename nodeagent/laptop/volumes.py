@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop import backup
 from nodeagent.laptop.machines.machine_list import Target
@@ -83,7 +83,7 @@ def _is_kept_on(locations: Locations, volume: VolumeFacts, node: str) -> bool:
 def _how_to_keep(
     cluster: RemoteCluster, locations: Locations, volume: VolumeFacts, node: str
 ) -> list[str]:
-    command, nodes = cluster.directory.command, locations.swarm.nodes
+    nodes = locations.swarm.nodes
     if len(volume.homes) > 1 and not volume.users:
         return [one_line(f"{node} has its own copy of {volume.name}, which cannot be moved.")]
     workers_first = sorted(nodes, key=lambda each: (each.role != "worker", each.name))
@@ -98,7 +98,8 @@ def _how_to_keep(
         sentence = (
             f"{node} has the only live copy of {volume.name}, which no service uses. To move it:"
         )
-    return [one_line(sentence), f"  {one_line(command('move', subject, target))}"]
+    move = shell_command("nodeagent", "move", cluster.directory.path, subject, target)
+    return [one_line(sentence), f"  {move}"]
 
 
 def describe_lost_volumes(
@@ -133,4 +134,5 @@ def describe_backups_of(
         subject = users[0] if names[1:] else f"volume/{names[0]}"
         yield f"To restore the last backup of {' and '.join(names)}:"
         options = ("--from", repository, "--node", onto)
-        yield f"  {cluster.directory.command('restore', subject, *options)}"
+        restore = shell_command("nodeagent", "restore", cluster.directory.path, subject, *options)
+        yield f"  {restore}"

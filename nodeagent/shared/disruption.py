@@ -17,7 +17,7 @@ from dataclasses import field, replace
 from typing import Literal
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import ABSENT, Entries
@@ -30,7 +30,7 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import carry_advice, pins
 from nodeagent.shared.volumes.anonymous import is_data_of
 from nodeagent.shared.volumes.judge import find_live_copy
-from nodeagent.shared.volumes.local_data import AnonymousData, LocalData, quoted_command
+from nodeagent.shared.volumes.local_data import AnonymousData, LocalData
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     DISPOSABLE_LABEL,
@@ -114,7 +114,7 @@ class Objection:
             lines += _advice(entries)
             each = entries[0]
             if directory and each.other_node:
-                move = quoted_command("nodeagent", "move", directory, each.service, each.other_node)
+                move = shell_command("nodeagent", "move", directory, each.service, each.other_node)
                 lines += ["Or move it to another node with its data:", f"  {move}"]
         lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
         return "\n".join([*lines, force_advice])

@@ -19,10 +19,9 @@ from __future__ import annotations
 import os
 import platform
 import re
-import shlex
 import time
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry, Op
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -112,7 +111,7 @@ class MaintenanceLock:
 def command_to_finish(command: str, directory: str, node: str) -> str:
     """Return the command line that ends the drain and the lock which one of COMMANDS has left."""
     words = [] if command == "push" else [node]
-    return shlex.join(["nodeagent", command, directory, *words])
+    return shell_command("nodeagent", command, directory, *words)
 
 
 def draining_command(marker: str) -> str:

@@ -22,7 +22,6 @@ import dataclasses
 import hashlib
 import json
 import re
-import shlex
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent.core import file_limits, json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.input_file import STANDARD_INPUT, decode, display_name, is_zero_filled
@@ -359,7 +359,7 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
 
     if files.exists(file):
         message = "others can read or change it; it must be a file of yours or root's with mode 600"
-        hint = shlex.join(["chmod", "600", str(file)])
+        hint = shell_command("chmod", "600", file)
         if file == paths.SECRETS:
             hint += f"; chown root {file}"
     else:

@@ -9,7 +9,6 @@ interrupted.
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 from typing import NoReturn
@@ -21,6 +20,7 @@ from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
 from nodeagent.agent.steps import consul_config, swarm_mode
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
@@ -152,7 +152,7 @@ class Move:
         self._cancel(earlier)
         [ended] = waiting.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
-            again = shlex.join(self._command(self.node))
+            again = shell_command(*self._command(self.node))
             raise RefusedError(f"that move was complete already. To move it back:\n  {again}")
         waiting.until_up(self.host, (), ended.services, self.directory, self.say)
 
@@ -197,7 +197,7 @@ class Move:
                 raise volume_plan.busy_error(each, self.directory)
         for problem in find_problems(locations, self.directory):
             if problem.kind != "stray" and names.intersection(problem.volumes):
-                diagnose = shlex.join(["nodeagent", "diagnose", self.directory, problem.service])
+                diagnose = shell_command("nodeagent", "diagnose", self.directory, problem.service)
                 raise RefusedError(
                     f"{problem.message}. To see how to fix that first:\n  {diagnose}"
                 )
@@ -350,7 +350,7 @@ class Move:
         if ended.error:
             self.say(f"The move has failed: {ended.error}")
             waiting.until_up(self.host, (), move.services, self.directory, self.say)
-            again = shlex.join(move.command)
+            again = shell_command(*move.command)
             raise waiting.RestoreFailed(
                 f"{self.subject} is still on {move.source}. To try again:\n  {again}"
             )
@@ -375,7 +375,7 @@ class Move:
             if own and own[-1].id != move.id:
                 raise RefusedError(
                     f"{self.subject} did not come up on {move.node}, and another command has "
-                    f"taken over: {shlex.join(own[-1].command)}"
+                    f"taken over: {shell_command(*own[-1].command)}"
                 )
             self._finish(move, lock)
 

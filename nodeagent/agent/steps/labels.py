@@ -13,7 +13,6 @@ that `worker_labels` no longer allows is reported by that server, and left for t
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import field
 
@@ -26,6 +25,7 @@ from nodeagent.agent.converge.cluster_changes import (
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
 from nodeagent.core import json_text, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
@@ -124,7 +124,9 @@ def _revoked_labels(spec: NodeSpec, cluster: MembersState) -> Iterator[str]:
         for entry in cluster.swarm_entries(node):
             for name, value in _managed_labels(entry).items():
                 if not _is_allowed(spec, node, entry, name, value):
-                    command = shlex.join(["docker", "node", "update", "--label-rm", name, entry.id])
+                    command = shell_command(
+                        "docker", "node", "update", "--label-rm", name, entry.id
+                    )
                     yield (
                         f"{node} has the label {name}={value}, which worker_labels does not "
                         f"allow; this removes it, and stops the tasks that need it: {command}"

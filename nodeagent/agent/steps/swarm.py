@@ -42,6 +42,7 @@ from nodeagent.agent.steps import saved_labels, surviving_worker, swarm_mode, sw
 from nodeagent.agent.steps.engine_state import mark_restart_pending
 from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.core import json_records, paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
@@ -488,7 +489,7 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
             effect="restarts-engine",
         )
     if not managers and spec.servers == 1:
-        restore = shlex.join(["nodeagent", "restore", spec.cluster, "--machines", "FILE"])
+        restore = shell_command("nodeagent", "restore", spec.cluster, "--machines", "FILE")
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
             fix=f"to get it back from a backup, on your computer: {restore}; "

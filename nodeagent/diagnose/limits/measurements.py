@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import posixpath
 import re
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -13,6 +12,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import MIB
@@ -702,7 +702,7 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
     size = space.size_bytes
     if container_id and (size, space.files) in context.cached(_node_disk_sizes):
         return
-    source = shlex.join(["df", path])
+    source = shell_command("df", path)
     usage = Usage(kind="space", limit=size, used=size - space.free_bytes, source=source)
     used_files = space.files - space.free_files
     is_default_shm = bool(container_id) and path.endswith(SHM) and size <= DEFAULT_SHM_BYTES
@@ -710,7 +710,7 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
         yield replace(usage, error=find_error(context, "space", container_id))
     elif is_near(used_files, space.files):
         error = find_error(context, "inodes", container_id)
-        source = shlex.join(["df", "-i", path])
+        source = shell_command("df", "-i", path)
         yield Usage(kind="inodes", limit=space.files, used=used_files, source=source, error=error)
     elif is_default_shm and (error := find_error(context, "shm", container_id)):
         yield replace(usage, kind="shm", error=error, refused_s_ago=0.0)

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TypedDict
 
 from nodeagent.agent.features.ports import closed_ports
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import SPEC, Context, FactSource
 from nodeagent.diagnose.network.address import INTERNAL_INTERFACES, read_own_address, without_prefix
@@ -64,7 +65,7 @@ def _open_ports_finding(facts: Facts, exposure: ExposureFacts) -> Finding:
 def _set_and_push(facts: Facts, key: str, value: str) -> Fixes:
     """Return the advice to change a setting. By default, the directory has the cluster's name."""
     name = facts[SPEC].get("cluster", "")
-    push = shlex.join(["nodeagent", "push", name])
+    push = shell_command("nodeagent", "push", name)
     file = shlex.quote(f"{name}/cluster.yaml")
     condition = {"open": " if a firewall protects them", "off": " if you accept that"}
     comment = f"set {key} to {value}{condition.get(value, '')}"

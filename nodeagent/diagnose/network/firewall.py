@@ -5,7 +5,6 @@ shared/firewall/drops.py sends packets through a copy of the rules, and finds th
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -14,6 +13,7 @@ from typing import TypedDict
 from nodeagent.agent.features import wireguard
 from nodeagent.agent.steps import dns
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.facts import daemon_options
@@ -58,7 +58,7 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
             cause=f"the firewall here drops {drops.describe(dropped)}",
             evidence=drops.evidence(dropped),
             fix=tuple(map(safe, dropped["fix"])),
-            look=tuple(f"nft list table {shlex.join(each.split())}" for each in tables),
+            look=tuple(f"nft list table {shell_command(*each.split())}" for each in tables),
             severity="warn" if is_only_for_downloads else "fail",
             explains=explains,
         )

@@ -6,12 +6,12 @@ their first large message, so the effects look like faults of Consul or the Swar
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypedDict
 
 from nodeagent.core import port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import read_own_address
@@ -67,7 +67,7 @@ def _check_packet_size(facts: Facts) -> Iterator[Finding]:
     evidence.append("raise the MTU of the network in between, or lower that of each node")
     fix = []
     for interface in sorted({path["interface"] for path in narrow} - {""}):
-        command = shlex.join(["ip", "link", "set", "dev", interface, "mtu", str(mtu)])
+        command = shell_command("ip", "link", "set", "dev", interface, "mtu", mtu)
         fix.append(safe(command, comment="and in the network configuration, for the next boot"))
     yield failure(
         cause=f"the network drops packets of {worst['full_bytes']} bytes to {worst['peer']}: "

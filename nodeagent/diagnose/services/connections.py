@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.data_root import read_containers, read_log_tails
@@ -108,7 +109,7 @@ def _fix(trouble: Trouble) -> Fixes:
         return ()
     network, peer = trouble["detail"], trouble["peer"]
     if not trouble["is_service"]:
-        connect = safe(shlex.join(("docker", "network", "connect", network, client)))
+        connect = safe(shell_command("docker", "network", "connect", network, client))
         return (connect,) if network else ()
     if network:
         return (update(client, "--network-add", network),)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import re
-import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -25,6 +24,7 @@ from nodeagent.agent.features.service_failures.records import (
     SwarmSnapshot,
 )
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.error_texts import DISK_FULL
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import HOUR_S, format_duration
@@ -164,7 +164,7 @@ def _in_line_with_state(
     if judged.state != "failing" or any(each.severity != "info" for each in failures):
         return failures
     ages_s = [state.ages.of_state(task) for task in state.swarm.tasks_of(service)]
-    look = on_server(shlex.join(["docker", "service", "ps", "--no-trunc", service.name]))
+    look = on_server(shell_command("docker", "service", "ps", "--no-trunc", service.name))
     failure = ServiceFailure(
         service=service.name,
         symptom="is not up",
@@ -630,7 +630,7 @@ def _explain_starting_task(swarm: SwarmListing, task: SwarmTask) -> tuple[Explan
     container = task.container_id
     look = "nodeagent diagnose"
     if container:
-        look = shlex.join(["docker", "inspect", "--format", "{{json .State}}", container[:12]])
+        look = shell_command("docker", "inspect", "--format", "{{json .State}}", container[:12])
     explanation = Explanation(
         kind="task-starting",
         cause=cause,

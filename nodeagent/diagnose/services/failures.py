@@ -8,6 +8,7 @@ from dataclasses import field
 from typing import Literal
 
 from nodeagent.agent.features.service_failures.records import TaskReport
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -68,7 +69,7 @@ class Obstacle:
 
 def update_command(service: str, *flags: str) -> Fix:
     """Return `docker service update` with these flags."""
-    command = shlex.join(["docker", "service", "update", "--detach", *flags, service])
+    command = shell_command("docker", "service", "update", "--detach", *flags, service)
     return restarts(command, place=A_SERVER, updates_service=True)
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import (
@@ -284,7 +284,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-drained",
             cause=f"it needs node {node.name}, which {detail} and gets no tasks",
             detail=detail,
-            advice=Advice(fix=(safe(shlex.join(command), place=A_SERVER),)),
+            advice=Advice(fix=(safe(shell_command(*command), place=A_SERVER),)),
         )
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import urllib.parse
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.answers import DIAGNOSE_S, NodeDiagnosis, NodeFinding
 from nodeagent.agent.features.service_failures.records import MAX_EXAMINED
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.services import writers
@@ -149,7 +149,7 @@ def _finding(node: str, found: NodeFinding, services: set[str]) -> Finding:
     fix: Fixes = ()
     if update and update[2] == found.service and found.service in services:
         fix = (restarts(update[1], place=A_SERVER, updates_service=True),)
-    command = shlex.join(filter(None, ("nodeagent", "diagnose", found.service)))
+    command = shell_command(*filter(None, ("nodeagent", "diagnose", found.service)))
     return Finding(
         cause=safe_line(found.cause),
         evidence=(*map(safe_line, found.evidence[:MAX_EXAMINED]), f"this is what {node} reports"),

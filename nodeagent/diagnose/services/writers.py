@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import replace
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.failures import Explanation
 from nodeagent.machine.swarm.nodes import NODE_LABELS, meets_constraints, parse_constraints
@@ -34,7 +34,7 @@ def explain_surplus_replicas(swarm: SwarmListing, service: SwarmService) -> Expl
     replicas = max(len(homes), 1)
     if not (data and is_pinned and service.is_replicated and service.replicas > replicas):
         return None
-    command = shlex.join(["docker", "service", "scale", "--detach", f"{service.name}={replicas}"])
+    command = shell_command("docker", "service", "scale", "--detach", f"{service.name}={replicas}")
     return Explanation(
         kind="second-writer",
         cause=f"a second task would write to the same {data}",

@@ -8,6 +8,7 @@ from typing import TypedDict
 
 from nodeagent.agent.features import wireguard
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import HOST_NAME, SPEC, Context, FactSource
 from nodeagent.diagnose.consul.cluster import alive_members
@@ -133,7 +134,7 @@ def _promoted_workers(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fin
     for node in nodes:
         name = short_hostname(node["name"])
         if node["role"] == "manager" and node["state"] == "ready" and name in workers:
-            demote = shlex.join(["docker", "node", "demote", node["id"]])
+            demote = shell_command("docker", "node", "demote", node["id"])
             yield warning(
                 cause=f"{name} is a manager of the Swarm, and a worker of the cluster",
                 evidence=(f"docker node ls: {node['id']}",),
@@ -148,7 +149,7 @@ def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
     for node in nodes:
         if members and node["name"].lower() not in members:
-            command = shlex.join(["nodeagent", "remove", cluster, node["name"], "--destroyed"])
+            command = shell_command("nodeagent", "remove", cluster, node["name"], "--destroyed")
             yield loses_data(command, place=LAPTOP, comment="if it is permanently lost")
 
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.baseline import capture
@@ -182,7 +183,7 @@ def _out_of_service_finding(facts: Facts, entry: OutOfService) -> Finding:
             undo = ["nodeagent", "drain", "--back", name]
         return make_finding(
             cause=f"node {name} gets no tasks: it is {state} in the Swarm since {since}",
-            fix=(safe(shlex.join(undo), place=A_SERVER),),
+            fix=(safe(shell_command(*undo), place=A_SERVER),),
             nodes=(name,),
         )
     if entry["kind"] == "service":

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property, partial
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.applications import one_off_spec
@@ -166,7 +166,7 @@ class OneOffPlanner:
                 path = self._directories.paths[volume.name]
                 yield advice.deleted_directory(service, volume, path)
             if volume.status == "lost":
-                diagnose = self.directory.command("diagnose", service.name)
+                diagnose = shell_command("nodeagent", "diagnose", self.directory.path, service.name)
                 message = f"{volume.name} was lost with its node"
                 yield VolumeRefusal(service, message, ["To see the fix:", f"  {diagnose}"])
 
@@ -233,7 +233,7 @@ class OneOffPlanner:
 
     def _how_to_stop(self, other: Writer) -> Iterator[str]:
         if isinstance(other, ContainerWriter):
-            ssh = self.directory.command("ssh", other.node.name)
+            ssh = shell_command("nodeagent", "ssh", self.directory.path, other.node.name)
             yield "To stop that container first:"
             yield from (f"  {ssh} -- {command}" for command in problems.stop_commands(other))
             return
@@ -247,9 +247,10 @@ class OneOffPlanner:
             stop = ["update", "--detach", "--constraint-add", STOP_CONSTRAINT, service.name]
             start = ["update", "--detach", "--constraint-rm", STOP_CONSTRAINT, service.name]
         yield f"To stop {service.name} first:"
-        yield f"  {self.directory.command('ssh', '--', 'docker', 'service', *stop)}"
+        docker = ("nodeagent", "ssh", self.directory.path, "--", "docker")
+        yield f"  {shell_command(*docker, 'service', *stop)}"
         yield "To start it again afterwards:"
-        yield f"  {self.directory.command('ssh', '--', 'docker', 'service', *start)}"
+        yield f"  {shell_command(*docker, 'service', *start)}"
 
     def _error(self, message: str, advice: Sequence[str]) -> RefusedError:
         lines = [f"no container of {self.service.name} was started: {message}.", *advice]

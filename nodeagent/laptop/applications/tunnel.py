@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.sessions import MAX_NAMES, choose_task
@@ -79,7 +79,9 @@ class Tunnel:
                 raise HostError("listen on", f"{ADDRESS}:{port}", error.strerror) from error
         other = port + 8000 if port < FIRST_UNPRIVILEGED_PORT else (port + 1) % 2**16
         options = ["--local", str(other), *(["--node", self.node] if self.node else [])]
-        command = self.cluster.directory.command("tunnel", self.name, str(self.port), *options)
+        command = shell_command(
+            "nodeagent", "tunnel", self.cluster.directory.path, self.name, self.port, *options
+        )
         raise UsageError(f"{problem}; choose another: {command}")
 
     def _handle(self, connection: Connection) -> None:

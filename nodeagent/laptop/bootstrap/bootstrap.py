@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
@@ -80,8 +81,10 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
             return exit_code
         containers.check_self_tests(bootstrap.shell, request.targets, say)
     if request.source is not None and directory.is_rehearsal():
-        say(f"The rehearsal has succeeded. To look at it: {directory.command('status')}")
-        say(f"To end it, destroy its machines, or run: {directory.command('uninstall')}")
+        status = shell_command("nodeagent", "status", directory.path)
+        say(f"The rehearsal has succeeded. To look at it: {status}")
+        uninstall = shell_command("nodeagent", "uninstall", directory.path)
+        say(f"To end it, destroy its machines, or run: {uninstall}")
         return exit_code
     restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
@@ -247,7 +250,8 @@ class Bootstrap:
             if self._can_start_over(request, request.targets, facts):
                 raise start_over.with_advice(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
-                error.followed_by([f"After that edit, run: {self.directory.command('push')}"])
+                command = shell_command("nodeagent", "push", self.directory.path)
+                error.followed_by([f"After that edit, run: {command}"])
             raise
 
     def _find_listed_nodes(
@@ -425,9 +429,10 @@ class Bootstrap:
                         "one: if it is one, name it with --servers or --role server"
                     )
             elif role != target.role and not target.is_role_unclear:
+                command = shell_command("nodeagent", "push", self.directory.path)
                 self.say(
                     f"{target.name}: stays a {role}; to change that, edit its role in "
-                    f"{self.directory.machines_file} and run `{self.directory.command('push')}`"
+                    f"{self.directory.machines_file} and run `{command}`"
                 )
             with_roles.append(replace(target, role=role, is_role_unclear=False))
         machine_list.check_roles(with_roles)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core import port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import protection
 from nodeagent.laptop.bootstrap import preflight
@@ -37,7 +38,7 @@ def check_exposure(
     location = str(directory.cluster_yaml().path)
     running = [server for server in request.servers if facts[server.name].is_node]
     if running:
-        location += f" and run `{directory.command('push')}`"
+        location += f" and run `{shell_command('nodeagent', 'push', directory.path)}`"
     preflight.check_wireguard(cluster, targets, facts, location)
     addresses = [*cluster.join, *(target.address for target in targets)]
     if cluster.network.encryption is None and _public_among(addresses):

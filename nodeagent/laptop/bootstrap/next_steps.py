@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.docker import context
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login
@@ -15,9 +16,10 @@ def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) ->
         say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
     user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
     say(f"User-data for more machines: {user_data}")
-    push = directory.command("push")
+    push = shell_command("nodeagent", "push", directory.path)
     say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
-    say(f"To deploy an application, run: {directory.command('deploy', 'STACK_FILE')}")
+    deploy = shell_command("nodeagent", "deploy", directory.path, "STACK_FILE")
+    say(f"To deploy an application, run: {deploy}")
     login = next(machine for machine in directory.machines() if machine.role == "server").login
     print_docker_context(directory.cluster_name(), login, say)
 

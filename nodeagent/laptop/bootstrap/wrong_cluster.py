@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
@@ -56,11 +57,14 @@ def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Ta
         return
     first = min(new_machines, key=lambda machine: machine.role)
     address = [first.address] if first.has_separate_address else []
+    add = shell_command(
+        "nodeagent", "add", directory.path, first.name, first.ssh, *address, "--role", first.role
+    )
     raise RefusedError(
         f"{directory.path} is the directory of cluster {name}, so these machines would get the "
         f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
         f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
-        f"{directory.command('add', first.name, first.ssh, *address, '--role', first.role)}"
+        f"{add}"
     )
 
 

@@ -7,12 +7,11 @@ It plans under the lock, so that no other command changes what it has checked.
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
@@ -216,7 +215,7 @@ class Deployment:
         name, former = self._stack.name, self.request.former_name
         stacks = {service.stack for service in swarm.services}
         if former and former in stacks:
-            command = shlex.join(self.request.command)
+            command = shell_command(*self.request.command)
             raise RefusedError(
                 f"COMPOSE_PROJECT_NAME names the stack {name}, but these files may be those of the "
                 f"running stack {former}.\nTo update that stack:\n  {command} --name {former}\n"
@@ -235,7 +234,10 @@ class Deployment:
             involved = {problem.service, problem.other_service}
             if involved & names and involved.isdisjoint(ending):
                 self.say(f"Warning: {problem.message}, which can destroy data. To see the fix:")
-                self.say(f"  {self.directory.command('diagnose', problem.service)}")
+                diagnose = shell_command(
+                    "nodeagent", "diagnose", self.directory.path, problem.service
+                )
+                self.say(f"  {diagnose}")
 
     # -- Deploying
 
@@ -287,16 +289,16 @@ class Deployment:
         command, current = list(self.request.command), history.current
         if isinstance(error, TimedOut):
             yield "To wait longer:"
-            yield f"  {shlex.join([*command, '--timeout', f'{2 * self.request.timeout_s:g}'])}"
+            yield f"  {shell_command(*command, '--timeout', f'{2 * self.request.timeout_s:g}')}"
         elif self.request.rollback_to:
             yield "To try again:"
-            yield f"  {shlex.join(command)}"
+            yield f"  {shell_command(*command)}"
         if self.request.rollback_to or current is None or current.result == UP:
             return
         if previous := history.previous:
             yield f"To return to release {previous.number}:"
             words = (history.stack, "--to", str(previous.number))
-            yield f"  {self.directory.command('rollback', *words)}"
+            yield f"  {shell_command('nodeagent', 'rollback', self.directory.path, *words)}"
 
 
 def _without_lock() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.plan import Plan
@@ -147,6 +147,8 @@ def wait_until_stopped(
         if not has_waited:
             say(one_line(f"Waiting for a container on {node} to stop."))
         has_waited = True
-    stop = directory.command("ssh", node, "--", "docker", "stop", tasks[0].container_id[:12])
+    stop = shell_command(
+        "nodeagent", "ssh", directory.path, node, "--", "docker", "stop", tasks[0].container_id[:12]
+    )
     title = f"a container on {node} has not stopped after {timeout_s:g} s"
-    raise TimedOut(f"{one_line(title)}. Stop it, and run this again:\n  {one_line(stop)}")
+    raise TimedOut(f"{one_line(title)}. Stop it, and run this again:\n  {stop}")

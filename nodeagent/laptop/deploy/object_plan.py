@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.observe import Observation
@@ -59,7 +60,8 @@ def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirecto
         if file.spec is not None:
             _plan_file(plan, file, file.spec, stored, seen.engine.key)
         elif (file.kind, file.name) in used - stored.keys():
-            create = directory.docker_command(file.kind, "create", file.name, "-") + " < FILE"
+            docker = ("nodeagent", "ssh", directory.path, "--", "docker")
+            create = shell_command(*docker, file.kind, "create", file.name, "-") + " < FILE"
             plan.refusals.append(_missing(file, file.kind, create))
     wanted = {(kind, name) for (kind, _), name in plan.names.items()}
     for file_id, entry in stored.items():
@@ -96,10 +98,12 @@ def _plan_network(
     if present and present.get("Scope") != "swarm":
         message = f"{network.name} already exists as a {present['Driver']} network of one node"
         advice = "If Compose has left it behind, stop that project, and remove the network:"
-        remove = "  " + directory.docker_command("network", "rm", network.name, node=seen.server)
+        docker = ("nodeagent", "ssh", directory.path, seen.server, "--", "docker")
+        remove = "  " + shell_command(*docker, "network", "rm", network.name)
         plan.refusals.append(_refusal(network, message, advice, remove))
     elif network.spec is None:
-        create = directory.docker_command("network", "create", "--driver", "overlay", network.name)
+        words = ("docker", "network", "create", "--driver", "overlay", network.name)
+        create = shell_command("nodeagent", "ssh", directory.path, "--", *words)
         plan.refusals += [] if present else [_missing(network, "network", create)]
     elif present is None:
         plan.refusals += _refuse_overlaps(network, network.spec, seen.engine.networks)

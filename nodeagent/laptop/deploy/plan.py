@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import graphlib
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import product
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
@@ -106,10 +106,13 @@ def _refuse_modes(
         return
     *others, last = problems.values()
     subject = "these services" if others else "the service"
+    command = shell_command(
+        "nodeagent", "ssh", planner.directory.path, "--", "docker", "service", "rm", *problems
+    )
     advice = [
         f"To remove {subject}, which keeps the volumes, and to deploy again:",
-        f"  {planner.directory.docker_command('service', 'rm', *problems)}",
-        f"  {shlex.join(planner.command)}",
+        f"  {command}",
+        f"  {shell_command(*planner.command)}",
     ]
     if any(each.volume.service in problems for each in volumes.carries):
         advice = ["First deploy it with its present mode, which keeps its anonymous volumes."]
@@ -168,7 +171,7 @@ def _refuse_ports(
         advice = ["Choose another port, or remove that port from the other service first."]
         if other in planner.left_over:
             advice = ["That service is no longer in the file. To remove it first:"]
-            advice.append(f"  {shlex.join([*planner.command, '--prune'])}")
+            advice.append(f"  {shell_command(*planner.command, '--prune')}")
         yield Refusal(change.wanted.problem(f"{other.name} publishes the port {port}"), advice)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import get_args
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.quantities import format_time
 from nodeagent.laptop.deploy.object_plan import used_files
@@ -41,7 +41,8 @@ def known_history(stack: str, entries: Sequence[JsonObject], swarm: SwarmListing
 
 def choose_release(history: History, number: int | None, directory: ClusterDirectory) -> Release:
     """Return the release to deploy; raises UsageError or RefusedError if there is none."""
-    current, listing = history.releases[-1], directory.command("rollback", history.stack, "--list")
+    current = history.releases[-1]
+    listing = shell_command("nodeagent", "rollback", directory.path, history.stack, "--list")
     by_number = {release.number: release for release in history.releases}
     # Repeating a rollback only finishes it, even if its release is no longer stored.
     if (target := current.content.rollback_to) and number in (None, target):
@@ -128,7 +129,7 @@ def refuse_empty_volumes(
         user = next(each for each in plan.stack.services if volume in named_volumes(each.service))
         advice = [
             "To restore its last backup first:",
-            f"  {directory.command('restore', f'volume/{volume}')}",
+            f"  {shell_command('nodeagent', 'restore', directory.path, f'volume/{volume}')}",
             "To start without that data, deploy the file of that release instead.",
         ]
         yield Refusal(user.problem(f"its volume {volume} no longer exists"), advice)

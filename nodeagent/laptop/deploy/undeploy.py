@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
@@ -124,7 +124,7 @@ class Undeployment:
                 raise RefusedError(
                     f"stack {self.stack} was not removed, because its volume {name} is on "
                     f"{node.name}, which cannot be reached. Start that node, or keep the volumes:\n"
-                    f"  {self.directory.command('undeploy', self.stack)}"
+                    f"  {shell_command('nodeagent', 'undeploy', self.directory.path, self.stack)}"
                 )
 
     def _print(self, survey: _Survey) -> None:
@@ -192,7 +192,7 @@ class Undeployment:
         self.say("Backing up the cluster, with the stack's services and secrets.")
         before, after, _ = self.target.back_up()
         if not {each.name for each in after.backups} - {each.name for each in before.backups}:
-            backup = self.directory.command("backup", "--now")
+            backup = shell_command("nodeagent", "backup", self.directory.path, "--now")
             raise RefusedError(
                 f"the backup has failed, so nothing was removed. To see why:\n  {backup}"
             )
@@ -209,11 +209,14 @@ class Undeployment:
             if _taken_at(after, each) <= max(_taken_at(before, each), since)
         ]
         if missing:
+            undeploy = shell_command(
+                "nodeagent", "undeploy", self.directory.path, self.stack, "--volumes"
+            )
             lines = [
                 f"no volume was removed, because there is no new backup of the {missing[0]}.",
                 "The services are removed. To see the backups' errors, and to continue:",
-                f"  {self.directory.command('backup')}",
-                f"  {self.directory.command('undeploy', self.stack, '--volumes')}",
+                f"  {shell_command('nodeagent', 'backup', self.directory.path)}",
+                f"  {undeploy}",
                 "Or, to give up the data that has no backup, first run:",
                 *(f"  {self._removal_command(each)}" for each in missing),
             ]
@@ -221,7 +224,9 @@ class Undeployment:
 
     def _removal_command(self, each: StackObject) -> str:
         words = ("--", "docker", each.kind, "rm", each.name)
-        return self.directory.command("ssh", *filter(None, [each.node]), *words)
+        return shell_command(
+            "nodeagent", "ssh", self.directory.path, *filter(None, [each.node]), *words
+        )
 
     def _remove_object(self, each: StackObject, swarm: SwarmListing) -> None:
         node = swarm.ready_node(each.node)
@@ -243,7 +248,7 @@ class Undeployment:
             self.say("\n".join(one_line(f"  {each.name} on {each.node}") for each in staying))
         if saved and (removal.services or removal.releases):
             self.say("To restore the stack and its data:")
-            self.say(f"  {self.directory.command('restore', self.stack)}")
+            self.say(f"  {shell_command('nodeagent', 'restore', self.directory.path, self.stack)}")
             self._say_volume_restores(_unmounted(saved, survey))
         elif saved:
             self.say("To restore the data:")
@@ -254,7 +259,10 @@ class Undeployment:
         for volume in volumes:
             has_copies = sum(each.name == volume.name for each in volumes) > 1
             options = ("--from", volume.node, "--node", volume.node) if has_copies else ()
-            self.say(f"  {self.directory.command('restore', f'volume/{volume.name}', *options)}")
+            restore = shell_command(
+                "nodeagent", "restore", self.directory.path, f"volume/{volume.name}", *options
+            )
+            self.say(f"  {restore}")
 
 
 def _unmounted(volumes: Sequence[StackObject], survey: _Survey) -> list[StackObject]:

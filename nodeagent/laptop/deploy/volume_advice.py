@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep
 from nodeagent.laptop.deploy.specs import MANAGER_CONSTRAINT, mounts_engine_socket
@@ -74,7 +74,8 @@ class VolumeAdvice:
         if targets and volume.location:
             subject = volume.users[0].name if volume.users else f"volume/{volume.name}"
             advice.append(f"{'Or move' if advice else 'Move'} the data first:")
-            advice.append(f"  {self.directory.command('move', subject, targets[0].name)}")
+            move = shell_command("nodeagent", "move", self.directory.path, subject, targets[0].name)
+            advice.append(f"  {move}")
         return VolumeRefusal(service, f"{_subject(volume)} is on {homes[0].name}, {reason}", advice)
 
     def ambiguous(self, service: SwarmService, volume: VolumeFacts) -> VolumeRefusal:
@@ -197,7 +198,7 @@ class VolumeAdvice:
         for switch in found:
             advice = [self._how_to_keep(switch)]
             if switch is found[-1]:
-                advice += ["Or, to start without that data:", f"  {shlex.join(command)}"]
+                advice += ["Or, to start without that data:", f"  {shell_command(*command)}"]
             yield VolumeRefusal(switch.service, f"it would {_describe_switch(switch)}", advice)
 
     def allowed_switch(self, switch: Switch) -> str:
@@ -228,11 +229,14 @@ class VolumeAdvice:
 
     def lost_by_removal(self, service: SwarmService, path: str) -> list[str]:
         """Return the reason and the advice, for a command that would remove a service."""
+        command = shell_command(
+            "nodeagent", "ssh", self.directory.path, "--", "docker", "service", "rm", service.name
+        )
         return [
             f"Docker would delete the data of {service.name} in its anonymous volume at {path}",
             "To keep it in a named volume, first deploy the stack with that service once more.",
             "Or, to delete it:",
-            f"  {self.directory.command('ssh', '--', 'docker', 'service', 'rm', service.name)}",
+            f"  {command}",
         ]
 
     # -- Lost data and unfinished work
@@ -245,15 +249,15 @@ class VolumeAdvice:
         )
         advice = ["To finish it:", f"  {fix}"]
         if restore.state == "waiting" and restore.services:
-            empty = restore_advice.command(path, restore.services[0], "--empty")
+            empty = shell_command("nodeagent", "restore", path, restore.services[0], "--empty")
             advice += ["Or, to continue without that data:", f"  {empty}"]
         elif restore.command:
-            advice = ["To follow it:", f"  {shlex.join(restore.command)}"]
+            advice = ["To follow it:", f"  {shell_command(*restore.command)}"]
             advice += restore_advice.how_to_cancel(restore, path)
         return VolumeRefusal(service, f"{work} has not finished", advice)
 
     def held(self, service: SwarmService) -> VolumeRefusal:
-        restore = restore_advice.command(self._path, service.name)
+        restore = shell_command("nodeagent", "restore", self._path, service.name)
         advice = ["To restore them:", f"  {restore}"]
         advice += ["Or, to continue without that data:", f"  {restore} --empty"]
         return VolumeRefusal(service, "the restore of its volumes has not finished", advice)
@@ -265,7 +269,7 @@ class VolumeAdvice:
         advice = ["It has no backup."]
         if problem.fix:
             advice = ["To restore its last backup:", f"  {problem.fix[0].command}"]
-        empty = restore_advice.command(self._path, subject, "--empty")
+        empty = shell_command("nodeagent", "restore", self._path, subject, "--empty")
         advice += ["To continue without that data:", f"  {empty}"]
         return VolumeRefusal(service, f"its data is lost: {problem.message}", advice)
 
@@ -274,13 +278,13 @@ class VolumeAdvice:
     ) -> VolumeRefusal:
         node, advice = volume.homes[0], ["If it is on a disk that is not mounted, mount that disk."]
         if volume.location and self.locations.has_backup(volume.name, volume.location):
-            restore = restore_advice.command(self._path, volume.users[0].name)
+            restore = shell_command("nodeagent", "restore", self._path, volume.users[0].name)
             advice += ["To restore its last backup:", f"  {restore}"]
         advice += ["To continue without that data:", self._mkdir(node, path)]
         return VolumeRefusal(service, f"its data is lost: {node.name} no longer has {path}", advice)
 
     def stray_copy(self, service: SwarmService, message: str) -> VolumeRefusal:
-        diagnose = self.directory.command("diagnose", service.name)
+        diagnose = shell_command("nodeagent", "diagnose", self.directory.path, service.name)
         advice = ["To see how to choose the copy to keep:", f"  {diagnose}"]
         return VolumeRefusal(service, message, advice)
 
@@ -293,7 +297,7 @@ class VolumeAdvice:
         advice = list(self._how_to_stop(conflict, volume))
         if is_left_over:
             advice = ["That service is no longer in the file. To remove it first:"]
-            advice.append(f"  {shlex.join([*self.command, '--prune'])}")
+            advice.append(f"  {shell_command(*self.command, '--prune')}")
         advice.append(
             f"If both can safely write to it, give the service the label {CONCURRENT_LABEL}=true."
         )
@@ -306,11 +310,11 @@ class VolumeAdvice:
         return VolumeRefusal(writer.service, message, advice)
 
     def _how_to_stop(self, conflict: Conflict, volume: str) -> Iterator[str]:
-        other, ssh = conflict.other, self.directory.command("ssh")
+        other, ssh = conflict.other, shell_command("nodeagent", "ssh", self.directory.path)
         what = "another path" if volume.startswith("/") else "a volume with another name"
         yield f"If this stack is meant to have its own data, give it {what}."
         if isinstance(other, ContainerWriter):
-            ssh = self.directory.command("ssh", other.node.name)
+            ssh = shell_command("nodeagent", "ssh", self.directory.path, other.node.name)
         yield f"If it is meant to take over that data, first stop {other}:"
         yield from (f"  {ssh} -- {command}" for command in problems.stop_commands(other))
 
@@ -318,10 +322,13 @@ class VolumeAdvice:
 
     def _label_command(self, volumes: Sequence[str], node: SwarmNode) -> str:
         command = problems.label_command("add", volumes, node)
-        return f"  {self.directory.command('ssh')} -- {command}"
+        return f"  {shell_command('nodeagent', 'ssh', self.directory.path)} -- {command}"
 
     def _mkdir(self, node: SwarmNode, path: str) -> str:
-        return f"  {self.directory.command('ssh', node.name, '--', 'mkdir', '-p', path)}"
+        command = shell_command(
+            "nodeagent", "ssh", self.directory.path, node.name, "--", "mkdir", "-p", path
+        )
+        return f"  {command}"
 
     @property
     def _path(self) -> str:

@@ -12,13 +12,13 @@ import dataclasses
 import itertools
 import os
 import re
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import ignore_files
@@ -164,11 +164,7 @@ class ClusterDirectory:
 
     def command(self, subcommand: str, *words: str) -> str:
         """Return the command line that the user types to run a subcommand for this cluster."""
-        return shlex.join(["nodeagent", subcommand, str(self.path), *words])
-
-    def docker_command(self, *words: str, node: str = "") -> str:
-        """Return the command line that runs Docker's client on a node, by default a server."""
-        return self.command("ssh", *([node] if node else []), "--", "docker", *words)
+        return shell_command("nodeagent", subcommand, self.path, *words)
 
     @property
     def machines_file(self) -> Path:
@@ -282,7 +278,7 @@ class ClusterDirectory:
         return " && ".join(self._command_to_move(file) for file in files if self.files.exists(file))
 
     def _command_to_move(self, file: Path) -> str:
-        return shlex.join(["mv", str(file), str(self.unused_name(file))])
+        return shell_command("mv", file, self.unused_name(file))
 
     def unused_name(self, file: Path) -> Path:
         """Return the name under which to keep a file that is replaced, such as secrets.json.1."""
@@ -301,7 +297,7 @@ class ClusterDirectory:
         if not cluster_yaml.text.strip():
             raise UsageError(
                 f"there is no {cluster_yaml.path}; this writes it from the running cluster: "
-                f"{self.command('bootstrap')}"
+                f"{shell_command('nodeagent', 'bootstrap', self.path)}"
             )
         self.check_own_cloud_config()
         expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, resolve_address
 from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
@@ -50,10 +51,11 @@ def check_cluster_yaml(
     own_keys = directory.node_yaml(facts[server.name].hostname).dotted_keys
     differing = [key for key in differing if key not in own_keys]
     if differing:
+        push = shell_command("nodeagent", "push", directory.path)
         raise RefusedError(
             f"{cluster_yaml.path} differs from {server.name} in {', '.join(differing)}, and "
             f"bootstrap does not change running nodes: first run "
-            f"`{directory.command('push')}`, or take that out of {cluster_yaml.path}"
+            f"`{push}`, or take that out of {cluster_yaml.path}"
         )
 
 

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from nodeagent.core import json_text, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
 from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
@@ -169,7 +170,7 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
         return f"it is encrypted: keep {file}, which decrypts it"
     return (
         f"it is encrypted, and {file} does not have the key that decrypts it. This fetches the "
-        f"key from a server: {directory.command('bootstrap')}"
+        f"key from a server: {shell_command('nodeagent', 'bootstrap', directory.path)}"
     )
 
 

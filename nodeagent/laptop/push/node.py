@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
@@ -260,7 +261,7 @@ class NodePush:
             result = self._install(plan.old_text, present_text, old_release)
             failure = failure_cause(result) if result.exit_code != 0 else self._wait_ready()
         if failure:
-            diagnose = directory.command("diagnose")
+            diagnose = shell_command("nodeagent", "diagnose", directory.path)
             raise RefusedError(
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
                 f"either: {failure}. See {diagnose}, and then push again"

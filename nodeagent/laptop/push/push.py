@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
@@ -377,7 +377,7 @@ class Pusher:
             if state.is_node:
                 nodes[machine] = state
             else:
-                bootstrap = self.cluster.directory.command("bootstrap")
+                bootstrap = shell_command("nodeagent", "bootstrap", self.cluster.directory.path)
                 self.cluster.say(
                     f"{machine.name}: is not a node yet, and is left out; see {bootstrap}"
                 )
@@ -463,7 +463,7 @@ class Pusher:
             directory = self.cluster.directory
             self.cluster.say(
                 f"{', '.join(behind)}: may lack settings of {directory.path}; see "
-                f"{directory.command('push', '--plan')}"
+                f"{shell_command('nodeagent', 'push', directory.path, '--plan')}"
             )
 
 

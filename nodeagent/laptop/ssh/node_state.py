@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
@@ -196,7 +196,9 @@ def read_required_states(
 
 def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> None:
     if state.is_paused:
-        resume = cluster.directory.command("resume", "--node", machine.name)
+        resume = shell_command(
+            "nodeagent", "resume", cluster.directory.path, "--node", machine.name
+        )
         raise RefusedError(f"{machine.name} is paused; first run: {resume}")
 
 

@@ -16,6 +16,7 @@ from importlib import resources
 from typing import NamedTuple
 
 from nodeagent.core import json_text, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
@@ -235,7 +236,7 @@ def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[str]:
     yield f"Raise the MTU of that network, or lower the machines' MTU to {mtu}:"
     for sender, interface in dict.fromkeys((path.sender, path.interface) for path in paths):
         name = shlex.quote(interface or "NAME")  # for the remote shell, and again for this one
-        command = shlex.join(["ip", "link", "set", "dev", name, "mtu", str(mtu)])
+        command = shell_command("ip", "link", "set", "dev", name, "mtu", mtu)
         yield f"  {sender.login.command_line(command)}"
     yield "Set it in their network configuration too, so that it survives a reboot."
     yield "Then run this again."

@@ -26,6 +26,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
@@ -89,7 +90,7 @@ class KnownHosts:
         commands = []
         for file in self.files:
             if self._entries(file):
-                commands.append(shlex.join(["ssh-keygen", "-R", self.name, "-f", file]))
+                commands.append(shell_command("ssh-keygen", "-R", self.name, "-f", file))
         [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
         return HostKeyMismatch(machine, present_key, " && ".join(commands))
 

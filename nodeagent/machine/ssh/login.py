@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-import shlex
 from typing import NamedTuple
+
+from nodeagent.core.control_characters import shell_command
 
 DEFAULT_USER = "root"
 SESSION_KEEPALIVE_S = 5  # between two empty lines to the script of a `RemoteSession`
@@ -45,7 +46,7 @@ class Login(NamedTuple):
 
     def command_line(self, as_root: str = "") -> str:
         """Return the ssh command line for logging in, or for running `as_root` there as root."""
-        login = shlex.join(["ssh", *self.port_option, self.destination])
+        login = shell_command("ssh", *self.port_option, self.destination)
         if not as_root:
             return login
         sudo = "" if self.user == DEFAULT_USER else "sudo "

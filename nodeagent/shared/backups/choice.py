@@ -14,11 +14,11 @@ from __future__ import annotations
 import calendar
 import contextlib
 import math
-import shlex
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S, HOUR_S, MINUTE_S, exact_time, format_size, format_time
@@ -107,7 +107,7 @@ def refusal(reasons: Iterable[str], options: Sequence[Option], command: Sequence
 def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[str]:
     for option in options:
         yield f"To restore {option.purpose}:"
-        yield f"  {shlex.join([*command, *option.selection.words])}"
+        yield f"  {shell_command(*command, *option.selection.words)}"
 
 
 # -- Cluster backups
@@ -616,7 +616,7 @@ def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -
     for purpose, words in alternatives_for_missing(chosen, selection):
         start = command[:4] if words == ["--empty"] else command  # it allows no other option
         end = words[: words.index("--node")] if "--node" in set(command) & set(words) else words
-        lines += [purpose, f"  {shlex.join([*start, *end])}"]
+        lines += [purpose, f"  {shell_command(*start, *end)}"]
     return "\n".join(lines)
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
@@ -21,10 +21,6 @@ def directory_name(cluster: Cluster) -> str:
     return f"{cluster.cluster}/{REHEARSAL_DIRECTORY}" if cluster.rehearsal else cluster.cluster
 
 
-def command(directory: str, *words: str) -> str:
-    return shlex.join(["nodeagent", "restore", directory, *words])
-
-
 def subject_of(restore: VolumeRestore) -> str:
     """Return the argument of `restore` or `move` that refers to a restore's volumes."""
     return restore.services[0] if restore.services else f"volume/{restore.names[0]}"
@@ -35,7 +31,7 @@ def how_to_cancel(restore: VolumeRestore, directory: str) -> list[str]:
     if not (restore.is_move and restore.is_running) or restore.state == "returning":
         return []
     words = ["nodeagent", "move", directory, subject_of(restore), restore.source]
-    return ["Or, to cancel it:", f"  {shlex.join(words)}"]
+    return ["Or, to cancel it:", f"  {shell_command(*words)}"]
 
 
 def free_node(
@@ -70,14 +66,33 @@ def fix(
     """Return the command that completes a waiting or failed restore."""
     subject = subject_of(restore)
     if restore.is_damaged:
-        return command(directory, subject, "--at", time_before(restore), "--node", restore.node)
+        return shell_command(
+            "nodeagent",
+            "restore",
+            directory,
+            subject,
+            "--at",
+            time_before(restore),
+            "--node",
+            restore.node,
+        )
     if restore.fix or restore.node:
-        return command(directory, *(restore.fix or [subject]))
+        return shell_command("nodeagent", "restore", directory, *(restore.fix or [subject]))
     if node := free_node(restore, services, nodes, restores):
-        return command(directory, subject, "--from", restore.repository, "--node", node)
+        return shell_command(
+            "nodeagent", "restore", directory, subject, "--from", restore.repository, "--node", node
+        )
     name, former = restore.names[0], restore.repository.rpartition("-")[0]
     options = ["--from", restore.repository, "--as", f"{name}-{former}"]
-    return command(directory, f"volume/{name}", *options, "--node", *suitable_nodes([], nodes)[:1])
+    return shell_command(
+        "nodeagent",
+        "restore",
+        directory,
+        f"volume/{name}",
+        *options,
+        "--node",
+        *suitable_nodes([], nodes)[:1],
+    )
 
 
 def describe(
@@ -90,7 +105,8 @@ def describe(
     for service in sorted(services, key=lambda each: each.name):
         name = service.name
         own = [each for each in restores if each.holds_services and name in each.services]
-        empty = f"to start it empty: {command(directory, name, '--empty')}"
+        command = ("nodeagent", "restore", directory, name)
+        empty = f"to start it empty: {shell_command(*command, '--empty')}"
         if restore := next((each for each in own if each.is_unfinished), None):
             volumes = " and ".join(restore.names)
             error = f" ({restore.error})" if restore.error else ""
@@ -98,7 +114,7 @@ def describe(
                 sentence = f"{name} waits until {restore.source} has put {volumes} back{error}"
                 if not any((n.name, n.state) == (restore.source, "ready") for n in nodes):
                     node = free_node(restore, services, nodes, restores)
-                    sentence += f"; if it is lost: {command(directory, name, '--node', node)}"
+                    sentence += f"; if it is lost: {shell_command(*command, '--node', node)}"
                 yield sentence
             elif restore.is_move:
                 yield f"{name} waits while {volumes} moves from {restore.source} to {restore.node}"
@@ -114,4 +130,4 @@ def describe(
             commands = [each for node in ready for each in commands_to_admit(service, node)]
             yield ": ".join([sentence, *commands[:1]])
         elif is_held(service) and not any(name in each.services for each in restores):
-            yield f"{name} waits for its volumes: {command(directory, name)}; {empty}"
+            yield f"{name} waits for its volumes: {shell_command(*command)}; {empty}"

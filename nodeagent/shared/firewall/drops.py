@@ -12,12 +12,12 @@ would include the Engine's.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Interface
 from typing import NamedTuple, TypedDict
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.port_numbers import CONSUL_GOSSIP_PORT, DNS_ADDRESS
 from nodeagent.machine.probes.protocol import NetworkSetup, Packet, PacketResult
 from nodeagent.shared.firewall.rule_sets import (
@@ -261,7 +261,7 @@ def _in_iptables(program: str, rules: Sequence[str], saved: Mapping[str, str]) -
         if not re.search(rf"(?m)^:{chain} ", filter_table):
             return _Fix(commands, commands, is_saved=False)
         script = rf"/^\*filter/,/^COMMIT/s/^:{chain} .*/&\n-I {rule}/"
-        edits.append(shlex.join(["sed", "-i", script, SAVED_IPTABLES]))
+        edits.append(shell_command("sed", "-i", script, SAVED_IPTABLES))
     return _Fix(commands + edits, commands)
 
 
@@ -310,9 +310,9 @@ def _in_nft(
     hook = _HOOKS.get(direction, "forward")
     chains = re.findall(rf"chain ([\w-]+) {{\s+(?:comment .*\s+)?type filter hook {hook} ", running)
     inserts = [f"insert rule {table} {chain} {rule}" for chain in chains for rule in rules]
-    commands = [shlex.join(["nft", each]) for each in inserts]
+    commands = [shell_command("nft", each) for each in inserts]
     saved_table = nft_tables(saved[SAVED_NFTABLES]).get(table, "")
     if not all(re.search(rf"(?m)^\s*chain {chain} ", saved_table) for chain in chains):
         return _Fix(commands, commands, is_saved=False)
-    edits = [shlex.join(["sed", "-i", f"$a {each}", SAVED_NFTABLES]) for each in inserts]
+    edits = [shell_command("sed", "-i", f"$a {each}", SAVED_NFTABLES) for each in inserts]
     return _Fix(commands + edits, commands)

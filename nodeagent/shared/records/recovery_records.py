@@ -5,11 +5,11 @@ Your computer decides (`laptop/recover/`), and the node acts (`agent/operations/
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import field
 from typing import Literal, TypeVar
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, LogEnd, SwarmFiles
 
@@ -60,7 +60,7 @@ def with_newest_log(log_ends: Mapping[Server, LogEnd | None]) -> Server | None:
 
 def laptop_command(cluster: str) -> str:
     """Return the command that nodes suggest. By default, the directory has the cluster's name."""
-    return shlex.join(["nodeagent", "recover", cluster])
+    return shell_command("nodeagent", "recover", cluster)
 
 
 @frozen_dataclass
@@ -81,7 +81,7 @@ class LostServers:
 
     def add_command(self, directory: str, name: str) -> str:
         options = ("--role", "server", "--replace")
-        return shlex.join(["nodeagent", "add", directory, name, *self.logins[name], *options])
+        return shell_command("nodeagent", "add", directory, name, *self.logins[name], *options)
 
 
 @frozen_dataclass

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.shared.records.kv_keys import Name, is_name
 from nodeagent.shared.records.volume_records import AnonymousVolume
@@ -79,18 +78,13 @@ class LocalData:
             return Pinning((command,), stack_line)
         label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
         commands = [
-            quoted_command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
+            shell_command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
             for hostname in tasks_by_node
         ]
         constraint = f"node.labels.{label}==true"
         options = ["--constraint-add", constraint, f"--replicas-max-per-node={limit}"]
         commands.append(pins.update_command(self.service, *options))
         return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
-
-
-def quoted_command(*words: str) -> str:
-    """Return a quoted shell command: root on a worker can choose any host name."""
-    return one_line(shlex.join(words))
 
 
 def _placement(constraint: str, more_keys: str = "") -> str:

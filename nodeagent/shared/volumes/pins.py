@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds
@@ -72,7 +72,7 @@ def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str, *o
 
 
 def update_command(service: str, *options: str) -> str:
-    return one_line(shlex.join(["docker", "service", "update", "--detach", *options, service]))
+    return shell_command("docker", "service", "update", "--detach", *options, service)
 
 
 def one_writer_options(service: SwarmService) -> list[str]:
@@ -126,4 +126,4 @@ def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
 
 
 def _update_node(node: SwarmNode, *options: str) -> str:
-    return one_line(shlex.join(["docker", "node", "update", *options, node.reference]))
+    return shell_command("docker", "node", "update", *options, node.reference)

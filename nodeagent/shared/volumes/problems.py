@@ -7,12 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Literal
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import jobs
-from nodeagent.shared.backups import restore_advice
 from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts, stops
 from nodeagent.shared.records.volume_records import (
     location_constraint,
@@ -128,7 +127,7 @@ def _describe_conflict(
     notes = [f"if that is safe, give {writer} the label {CONCURRENT_LABEL}=true"]
     location = locations.location_of(volumes[0])
     if location and locations.has_backup(volumes[0], location):
-        restore = restore_advice.command(directory, f"volume/{volumes[0]}", "--list")
+        restore = shell_command("nodeagent", "restore", directory, f"volume/{volumes[0]}", "--list")
         notes.append(f"check the data afterwards; to see the earlier backups: {restore}")
     other_service = other.service.name if isinstance(other, ServiceWriter) else ""
     fix = _stop_one_writer(conflict)
@@ -159,7 +158,7 @@ def stop_commands(writer: Writer) -> list[str]:
         commands = [["service", "scale", "--detach", f"{writer.service.name}=0"]]
     else:
         commands = [["service", "rm", writer.service.name]]
-    return [one_line(shlex.join(["docker", *words])) for words in commands]
+    return [shell_command("docker", *words) for words in commands]
 
 
 # -- Lost volumes
@@ -187,8 +186,8 @@ def describe_deleted(
     has_backup = any(
         each.location and locations.has_backup(each.name, each.location) for each in deleted
     )
-    restore = restore_advice.command(directory, subject) if has_backup else ""
-    empty = restore_advice.command(directory, subject, "--empty")
+    restore = shell_command("nodeagent", "restore", directory, subject) if has_backup else ""
+    empty = shell_command("nodeagent", "restore", directory, subject, "--empty")
     return _loss("deleted", "", volumes, one_line(message), restore, empty)
 
 
@@ -207,7 +206,9 @@ def _without_node(
     targets += [*pins.suitable_nodes([service], nodes), *pins.suitable_nodes([], nodes)]
     restore = ""
     if targets and any(locations.has_backup(volume, location) for volume in volumes):
-        restore = restore_advice.command(directory, service.name, "--node", targets[0])
+        restore = shell_command(
+            "nodeagent", "restore", directory, service.name, "--node", targets[0]
+        )
     message = f"service {service.name} has {_names(volumes)} on {location.node}, which is"
     if "lost" not in statuses:
         notes = [f"if {location.node} is destroyed, restore its last backup: {restore}"]
@@ -216,7 +217,7 @@ def _without_node(
     message += " lost"
     if wrong and targets:
         message += f", and runs on another copy on {targets[0]}"
-    empty = restore_advice.command(directory, service.name, "--empty")
+    empty = shell_command("nodeagent", "restore", directory, service.name, "--empty")
     return _loss("lost", service.name, volumes, message, restore, empty)
 
 
@@ -230,8 +231,8 @@ def _lost_without_service(
         message = one_line(
             f"{volume.name} has no service, and was on {location.node}, which is lost"
         )
-        restore = restore_advice.command(directory, subject, "--node", targets[0])
-        empty = restore_advice.command(directory, subject, "--empty")
+        restore = shell_command("nodeagent", "restore", directory, subject, "--node", targets[0])
+        empty = shell_command("nodeagent", "restore", directory, subject, "--empty")
         yield _loss("unused-lost", "", (volume.name,), message, restore, empty)
 
 
@@ -282,7 +283,7 @@ def _on_wrong_copy(
         return DataProblem("wrong-copy", name, volumes, message, (), tuple(notes))
     if home.state == "down":
         target = stray_node.name if stray_node else "NODE"
-        restore = restore_advice.command(directory, name, "--node", target)
+        restore = shell_command("nodeagent", "restore", directory, name, "--node", target)
         notes.append(f"if {home.name} is destroyed, restore its last backup instead: {restore}")
     pin = location_constraint(volumes[0])
     notes.insert(0, pins.stack_file_advice(name, [each.text for each in unmet], pin))
@@ -347,7 +348,7 @@ def label_command(action: Literal["add", "rm"], volumes: Sequence[str], node: Sw
     words = ["docker", "node", "update"]
     for volume in volumes:
         words += [f"--label-{action}", location_label(volume) + "=true" * (action == "add")]
-    return one_line(shlex.join([*words, node.reference if node.state == "ready" else node.id]))
+    return shell_command(*words, node.reference if node.state == "ready" else node.id)
 
 
 def _names(names: Sequence[str]) -> str:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import io
+import os
+import random
+import subprocess
 import sys
 import unicodedata
 
 import pytest
 
-from nodeagent.core.control_characters import sanitize, trusted
+from nodeagent.core.control_characters import sanitize, shell_command, trusted
 from nodeagent.machine import standard_streams
 
 
@@ -75,3 +78,15 @@ def test_the_standard_streams_pass_nothing_else(monkeypatch: pytest.MonkeyPatch)
         stream.writelines(["\x07c", "d"])
         stream.flush()
         assert buffer.getvalue() == b"ab \x1b[1mcd"
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_a_printed_command_is_one_line_that_a_shell_splits_into_its_words(shell):
+    pieces = [*"aé1 '\"$`\\\n\t;&*#!%~-)", "$(id)", "{{", "\\c", "\x1b[2J", "\u202e", "\udcff"]
+    rng = random.Random(0)
+    words = ["".join(rng.choices(pieces, k=rng.randint(0, 4))) for _ in range(200)]
+    if shell == "sh":  # which need not know $'…'
+        words = [word.rstrip("\n") for word in words]
+    command = shell_command("printf", r"%s\0", *words)
+    assert command.isprintable()
+    assert os.fsdecode(subprocess.check_output([shell, "-c", command])).split("\0")[:-1] == words

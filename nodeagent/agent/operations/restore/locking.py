@@ -6,9 +6,9 @@ the two plans agree. A command that only follows or cancels a recorded operation
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Sequence
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
@@ -29,7 +29,7 @@ def lock_for(
     """Return the lock for a command line, not yet taken. It also claims this server."""
     _program, verb, _directory, *words = command
     claim = Claim(
-        shlex.join([verb, *words]),
+        shell_command(verb, *words),
         describe_user(host.clock.now()),
         stacks=tuple(sorted({service.stack or service.name for service in services})),
         volumes=tuple(sorted(set(volumes))),
@@ -41,5 +41,5 @@ def lock_for(
 def outdated_plan_error(command: Sequence[str]) -> RefusedError:
     return RefusedError(
         "nothing was changed, because the plan is out of date. To see the new plan:\n"
-        f"  {shlex.join(command)}"
+        f"  {shell_command(*command)}"
     )

@@ -6,13 +6,13 @@ original that is in use is being copied, so the restore only says what the copy 
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.volume_backups.backup_command import back_up_now
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import VolumePlanner
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time, format_time
@@ -71,7 +71,7 @@ def remarks(
     if request.is_backed_up_first and new is None:
         return ["The originals are backed up first, and those backups are restored instead."]
     backup, node = older[0]
-    current = shlex.join(replace(request, is_backed_up_first=True).whole_command)
+    current = shell_command(*replace(request, is_backed_up_first=True).whole_command)
     if new is not None:
         lines = [f"nothing was restored, because {node} has no new backup of {backup.volume}."]
         raise RefusedError("\n".join([*lines, *new.failures, "To try again:", f"  {current}"]))
@@ -80,7 +80,7 @@ def remarks(
         f"{format_time(backup.taken_at)}"
     )
     if writers := _running_writers(planner, [each.volume for each, _ in older]):
-        scale = shlex.join(["docker", "service", "scale", *(f"{name}=0" for name in writers)])
+        scale = shell_command("docker", "service", "scale", *(f"{name}=0" for name in writers))
         return [
             f"{subject}. For a copy with all of its data, stop its services on a server, and "
             "restore a new backup:",
@@ -91,7 +91,7 @@ def remarks(
     selection = replace(request.selection, at=exact_time(max(taken_at)))
     lines = [f"nothing was restored, because {subject}."]
     lines += ["To restore what it has now:", f"  {current}", "To restore that backup anyway:"]
-    lines.append(f"  {shlex.join(replace(request, selection=selection).whole_command)}")
+    lines.append(f"  {shell_command(*replace(request, selection=selection).whole_command)}")
     raise RefusedError("\n".join(lines))
 
 

@@ -8,7 +8,6 @@ rest (`volume_backups/restore_coordinator.py`), even if this command is interrup
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property
@@ -35,7 +34,7 @@ from nodeagent.agent.operations.restore.volume_plan import (
 )
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import paths
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
@@ -48,7 +47,6 @@ from nodeagent.shared.backups import (
     backup_volumes,
     contents,
     holds,
-    restore_advice,
     restore_states,
 )
 from nodeagent.shared.backups.choice import (
@@ -391,7 +389,7 @@ class RestoreOperation:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
                 for command in undo_commands(each, planner):
-                    self.say(f"  {shlex.join(command)}")
+                    self.say(f"  {shell_command(*command)}")
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
         restored = {*created, *(name for each in finished for name in each.services)}
@@ -495,7 +493,7 @@ class RestoreOperation:
         found = sorted(name for name in names if name.endswith(f"_{request.name}"))[:MAX_OPTIONS]
         commands = [replace(request, name=name).whole_command for name in found]
         plan = ["--plan"] if request.is_plan else []
-        return [f"  {one_line(shlex.join([*command, *plan]))}" for command in commands]
+        return [f"  {shell_command(*command, *plan)}" for command in commands]
 
     def _find_renamed(self, swarm: SwarmListing) -> RestoreSubject:
         """Resolve --as: match a service's volumes by mount target, and a stack's by name."""
@@ -536,7 +534,7 @@ class RestoreOperation:
         return (
             f"no backup{time} has a {request.kind or 'service or stack'} {request.name}; other "
             f"things are written KIND/NAME, such as volume/{request.name}. To see the volumes, "
-            f"run: {restore_advice.command(request.directory)}"
+            f"run: {shell_command('nodeagent', 'restore', request.directory)}"
         )
 
     def _why_nothing_to_restore(self) -> str:

@@ -5,11 +5,11 @@ A task can run on only one node, and would get an empty copy of any volume that 
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest, VolumePlanner
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.restore_advice import subject_of
@@ -39,7 +39,7 @@ def checked(planner: VolumePlanner, restores: Sequence[VolumeRestore]) -> list[V
             lines = [
                 f"nothing was changed, because {volume} would be on {node}, and {restore.names[0]} "
                 f"on {restore.node}, although one service needs both. Run instead:",
-                *(f"  {shlex.join(command)}" for command in commands),
+                *(f"  {shell_command(*command)}" for command in commands),
             ]
             raise RefusedError("\n".join(lines))
         result.append(replace(restore, abandons=tuple(left)))

@@ -6,7 +6,6 @@ each possible plan.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
@@ -14,6 +13,7 @@ from functools import cached_property
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.restore_coordinator import allowed_nodes
 from nodeagent.agent.features.volume_backups.restore_events import save_result, why_not_returned
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import exact_time
@@ -561,7 +561,7 @@ def undo_commands(done: VolumeRestore, planner: VolumePlanner) -> list[Sequence[
 
 def refuse_outdated(nodes: Sequence[str], directory: str) -> None:
     if nodes:
-        upgrade = shlex.join(["nodeagent", "push", directory, "--upgrade"])
+        upgrade = shell_command("nodeagent", "push", directory, "--upgrade")
         raise RefusedError(
             f"{nodes[0]} has an earlier release. First finish the upgrade: {upgrade}"
         )
@@ -578,8 +578,8 @@ def refuse_if_set_aside(restore: VolumeRestore, records: ClusterRecords, directo
 
 
 def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
-    command = shlex.join(restore.command) or restore_advice.command(
-        directory, *restore.services[:1]
+    command = shell_command(*restore.command) or shell_command(
+        "nodeagent", "restore", directory, *restore.services[:1]
     )
     work = "move" if restore.is_move else "restore"
     names = " and ".join(restore.names)
@@ -595,7 +595,7 @@ def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) 
         if sum(not set(each.names).isdisjoint(restore.names) for each in restores) > 1:
             selection = replace(request.selection, sources=(_node_of(restore.repository),))
             part = replace(part, selection=selection)
-        lines.append(f"  {shlex.join(part.whole_command)}")
+        lines.append(f"  {shell_command(*part.whole_command)}")
     return RefusedError("\n".join(dict.fromkeys(lines)))
 
 

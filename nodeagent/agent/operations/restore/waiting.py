@@ -6,7 +6,6 @@ the error ends with the commands that complete the restore.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -17,7 +16,7 @@ from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_
 from nodeagent.agent.features.volume_backups.restore_events import save_result, why_not_returned
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
@@ -93,7 +92,9 @@ def _check_progress(restore: VolumeRestore, records: ClusterRecords) -> None:
     if node not in records.nodes and (node == restore.source or not restore.is_move):
         raise HostError("wait for", node, "it is down, and continues when it is back")
     if cause := why_not_returned(restore, records):
-        command = restore_advice.command(restore.command[2], restore_advice.subject_of(restore))
+        command = shell_command(
+            "nodeagent", "restore", restore.command[2], restore_advice.subject_of(restore)
+        )
         raise RestoreFailed(
             f"{node} keeps trying to put {' and '.join(restore.names)} back, but nodeagent "
             f"{cause}. If you cannot fix that, restore the last backup:\n  {command}"
@@ -108,7 +109,7 @@ def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -
             selection = replace(selection, at=restore_advice.time_before(first))
         lines = [f"{_describe(each)}: {each.error}" for each in failed]
         lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
-        lines.append(f"  {shlex.join([*request.command, *selection.words])}")
+        lines.append(f"  {shell_command(*request.command, *selection.words)}")
         raise RestoreFailed("\n".join(lines))
 
 
@@ -177,7 +178,7 @@ def _describe_lost(lost: Mapping[str, Sequence[str]], directory: str) -> Iterato
     for service, paths in sorted(lost.items()):
         yield one_line(f"{service} waits, because there is no backup of {' and '.join(paths)}.")
         yield "Create that path on its new node, with any files that you have, and then run:"
-        yield f"  {restore_advice.command(directory, service, '--empty')}"
+        yield f"  {shell_command('nodeagent', 'restore', directory, service, '--empty')}"
 
 
 def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
@@ -280,7 +281,7 @@ def say_if_stacks_are_down(host: Host, names: Collection[str], directory: str, s
 
 
 def _describe_not_up(left: Sequence[ServiceState], directory: str) -> list[str]:
-    commands = [shlex.join(["nodeagent", "diagnose", directory, each.name]) for each in left]
+    commands = [shell_command("nodeagent", "diagnose", directory, each.name) for each in left]
     lines = [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
     return [*lines, *(f"  {command}" for command in commands)]
 

@@ -6,14 +6,11 @@ import json
 import random
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from nodeagent.core.errors import RefusedError, SpecError, UsageError
 from nodeagent.diagnose.advice import move_away_command
-from nodeagent.laptop.directory.directory import ClusterDirectory
-from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.shared.findings import Facts
 from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
 from tests.unit.laptop.deploy.stacks import stack_of
@@ -103,9 +100,7 @@ def test_the_command_that_creates_an_external_object_has_its_name(section):
     assert printed >= 10
 
 
-def test_a_directory_and_a_path_on_a_node_stay_one_word():
+def test_a_path_on_a_node_stays_one_word():
     for text in texts("paths"):
-        command = ClusterDirectory(Path(text), LocalFiles()).docker_command("ps", node="a")
-        assert split_by_a_shell(command) == ["nodeagent", "ssh", text, "a", "--", "docker", "ps"]
         moved = split_by_a_shell(move_away_command(Facts({}, {}), f"/{text}").command)
         assert moved == ["mv", "-nT", f"/{text}", f"/{text}.0"]
