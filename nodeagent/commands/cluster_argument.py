@@ -30,10 +30,7 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
 
 def open_cluster(path: Path) -> RemoteCluster:
     """Return the cluster of this directory; raises UsageError if it lists no machines."""
-    from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.directory.directory import ClusterDirectory
-    from nodeagent.laptop.ssh.cluster import RemoteCluster
-    from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.ssh.client import SshClient
 
@@ -47,6 +44,13 @@ def open_cluster(path: Path) -> RemoteCluster:
             f"{shell_command('nodeagent', 'bootstrap', directory.path, 'MACHINES')}"
         )
     client = SshClient(directory.known_hosts_file)
+    for first_server in [each for each in machines if each.role == "server"][:1]:
+        client.prepare(first_server.ssh)  # most commands ask it first
+
+    from nodeagent.commands.messages import say, say_on_stderr
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+    from nodeagent.machine.clock import SystemClock
+
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
 
 

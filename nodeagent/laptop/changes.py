@@ -13,10 +13,8 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     first_answer,
-    query_json,
-)
-from nodeagent.laptop.status import (
     listed_servers,
+    query_json,
 )
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.reports.node_changes import NodeChanges

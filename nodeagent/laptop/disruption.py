@@ -14,8 +14,9 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
+from nodeagent.laptop.ssh.on_node import cluster_state
+from nodeagent.laptop.ssh.swarm_report import SwarmReport
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -29,7 +30,7 @@ from nodeagent.shared.volumes.anonymous import find_written
 from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import SharedStorage
 
-CLUSTER_SCRIPT = script_for(on_node.cluster_state)
+CLUSTER_SCRIPT = script_for(cluster_state)
 STORAGE_SCRIPT = script_for(on_node.storage)
 _SEARCH_TIMEOUT_S = 30.0  # for one volume
 _VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
@@ -37,7 +38,7 @@ _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 
 
 @frozen_dataclass
-class ServersReport(node_state.SwarmReport):
+class ServersReport(SwarmReport):
     """One server's view of the cluster. A part is empty if its daemon is down or has no leader."""
 
     peers: str = ""  # the output of `consul operator raft list-peers`
@@ -104,7 +105,7 @@ def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> ServersRep
     failure = HostError("ask", "the cluster", "it has no server")
     for server in servers:
         try:
-            reports.append(node_state.read_record(cluster, server, CLUSTER_SCRIPT, ServersReport))
+            reports.append(read_record(cluster, server, CLUSTER_SCRIPT, ServersReport))
         except HostError as error:
             failure = error
             continue
@@ -126,7 +127,7 @@ def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode
 
 
 def read_storage(cluster: RemoteCluster, machine: Target) -> StorageReport:
-    return node_state.read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
+    return read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
 
 
 def _find_data(

@@ -26,10 +26,10 @@ from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, run_command
+from nodeagent.laptop.ssh.cluster import RemoteCluster, listed_servers, run_command
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
-from nodeagent.laptop.status import find_server, listed_servers
+from nodeagent.laptop.status import find_server
 from nodeagent.laptop.teardown import leave_and_reset, save_keys
 from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname

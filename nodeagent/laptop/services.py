@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection, Sequence
 
 from nodeagent.core.control_characters import one_line, shell_command
@@ -10,10 +9,15 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, first_answer
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    RemoteCommandFailed,
+    describe_error,
+    first_answer,
+    listed_servers,
+)
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
-from nodeagent.laptop.status import listed_servers
+from nodeagent.laptop.ssh.swarm_report import SwarmReport, read_swarm
 from nodeagent.machine import polling
 from nodeagent.shared.service_state import ServiceState, states_of, wait_until_up
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -32,27 +36,23 @@ class ServicesDown(RefusedError):
         super().__init__("\n".join([*lines, f"To see why, run: {diagnose}"]))
 
 
-def find_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing]:
-    """Return the first server whose Swarm has a quorum, and its listing.
+def find_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmListing]:
+    """Return the first server whose Swarm has a quorum, and its listing; see `read_swarm`.
 
     Raises HostError if there is none, and RefusedError for a classic Swarm.
     """
-    server, listing, _ = ask_manager(cluster)
+    server, listing, _ = ask_manager(cluster, *about)
     return server, listing
 
 
-def ask_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing, float]:
+def ask_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmListing, float]:
     """Like `find_manager`, and also return the time on that server."""
 
     def ask(server: Target) -> tuple[SwarmListing, float]:
-        report = node_state.read_swarm(cluster, server)
+        report = read_swarm(cluster, server, *about)
         if report.is_classic:
             raise RefusedError("this command needs services, which a classic Swarm does not have")
-        if not report.nodes:
-            raise RemoteCommandFailed(
-                server, "its Docker Engine is no manager of a Swarm that has a leader"
-            )
-        return report.listing, report.now
+        return _listing_in(report, server)
 
     server, (listing, now) = first_answer(ask, listed_servers(cluster))
     return server, listing, now
@@ -64,6 +64,7 @@ class RemoteServices:
 
     cluster: RemoteCluster
     servers: Sequence[Target]
+    about: Sequence[str] = ()  # see `read_swarm`
 
     def running(self) -> set[str]:
         """Return the ids of the services that have all their tasks.
@@ -105,11 +106,21 @@ class RemoteServices:
 
     def read(self, timeout_s: float = ELECTION_TIMEOUT_S) -> tuple[SwarmListing, float]:
         """Return the listing, and the time on its server; raises HostError."""
+        errors: dict[Target, HostError] = {}
         for _ in polling.attempts(self.cluster.clock, interval_s=2, timeout_s=timeout_s):
             for server in self.servers:
-                with contextlib.suppress(HostError):
-                    report = node_state.read_swarm(self.cluster, server)
-                    if report.nodes:
-                        return report.listing, report.now
-        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
-        raise HostError("list", "the services", "no server answers for the Swarm", hint)
+                try:
+                    return _listing_in(read_swarm(self.cluster, server, *self.about), server)
+                except HostError as error:
+                    errors[server] = error
+        causes = "; ".join(describe_error(server, error) for server, error in errors.items())
+        hint = f"see {self.cluster.directory.command('diagnose')}"
+        raise HostError("list", "the services", f"no server answers for the Swarm: {causes}", hint)
+
+
+def _listing_in(report: SwarmReport, server: Target) -> tuple[SwarmListing, float]:
+    if not report.nodes:
+        raise RemoteCommandFailed(
+            server, "its Docker Engine is no manager of a Swarm that has a leader"
+        )
+    return report.listing, report.now

@@ -16,9 +16,9 @@ from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     describe_error,
     first_answer,
+    listed_servers,
 )
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
-from nodeagent.laptop.status import listed_servers
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
@@ -95,7 +95,7 @@ def choose_task(
     Raises UsageError if `word` matches no service or several, and RefusedError if no matching task
     can be reached.
     """
-    _, listing = find_manager(cluster)
+    _, listing = find_manager(cluster, word)
     service, tasks = _named_tasks(word, listing.services, _tasks(listing))
     if node_name is not None:
         wanted = cluster.machine(node_name)

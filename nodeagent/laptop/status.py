@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, UsageError
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import fix_columns, wrap_paragraph
 from nodeagent.laptop.machines.machine_list import Target
@@ -19,6 +19,7 @@ from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     RemoteCommandFailed,
     first_answer,
+    listed_servers,
     query_json,
     servers_first,
 )
@@ -166,13 +167,6 @@ def lacks_majority(machines: Iterable[Target], answering: Collection[Target]) ->
     """Whether too few of the servers among `machines` are answering for a quorum."""
     servers = [machine for machine in machines if machine.role == "server"]
     return 2 * sum(server in answering for server in servers) <= len(servers)
-
-
-def listed_servers(cluster: RemoteCluster) -> list[Target]:
-    """Return the servers in the list; raises UsageError if it has none."""
-    if not cluster.servers:
-        raise UsageError(f"this needs a server: add one to {cluster.directory.machines_file}")
-    return cluster.servers
 
 
 def _has_state(state: ClusterStatus, machine: Target, state_name: str) -> bool:

@@ -8,18 +8,23 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.machine.ssh import client as ssh_client
+from nodeagent.machine.ssh import connections
 from nodeagent.machine.ssh.client import HostKeyMismatch, SshClient
+from nodeagent.machine.ssh.login import RemoteResult
 from tests import programs
 from tests.contract.surroundings import own_network
 from tests.lab.rig.host import run, wait_until
@@ -84,6 +89,9 @@ class Owner:
                 wait_until(self._is_up, 10, "sshd")
                 yield
             finally:
+                for process in psutil.Process(server.pid).children():  # its connections
+                    with contextlib.suppress(psutil.NoSuchProcess):
+                        process.kill()
                 server.terminate()
 
     def _is_up(self) -> bool:
@@ -103,7 +111,7 @@ def fingerprint(key: Path) -> str:
 
 
 @pytest.fixture
-def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
     client = programs.need("ssh", package="openssh-client")
     with socket.create_server((HERE, 0)) as free:
         owner = Owner(tmp_path, free.getsockname()[1])
@@ -116,7 +124,15 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
     owner.configure(f"IdentityFile {new_key(tmp_path, 'key')}")
     owner.configure(f'UserKnownHostsFile "{owner.own_hosts}"')
     monkeypatch.setenv("PATH", owner.environment["PATH"])
-    return owner
+    with tempfile.TemporaryDirectory(dir="/tmp") as sockets:  # a short path
+        monkeypatch.setenv("XDG_RUNTIME_DIR", sockets)
+        yield owner
+        close_connections()
+
+
+def close_connections() -> None:
+    for control in Path(os.environ["XDG_RUNTIME_DIR"]).glob("nodeagent-ssh/*"):
+        subprocess.run(["ssh", "-S", control, "-O", "exit", HERE], capture_output=True)
 
 
 @pytest.fixture
@@ -148,6 +164,7 @@ def test_a_reset_connection_counts_as_an_answer(
 
 def connect_anew(owner: Owner, times: int) -> None:
     for _ in range(times):
+        close_connections()
         SshClient(owner.cluster_hosts).run(HERE, "id", timeout_s=30)
 
 
@@ -175,6 +192,115 @@ def test_a_connection_that_has_ended_is_made_anew(owner: Owner, client: SshClien
         with pytest.raises(HostError):
             client.run(HERE, "kill -9 $PPID", timeout_s=30)
         assert client.run(HERE, "echo again", timeout_s=30) == "again\n"
+
+
+# -- a command that follows another
+
+
+def logins(owner: Owner) -> int:
+    return (owner.home / "log").read_text().count("Accepted publickey")
+
+
+def next_command(owner: Owner, script: str = "echo $PPID") -> str:
+    return SshClient(owner.cluster_hosts).run(HERE, script, timeout_s=30)
+
+
+@pytest.fixture
+def known_key(owner: Owner) -> Path:
+    key = new_key(owner.home, "host")
+    owner.cluster_hosts.write_text(owner.name_of(key))
+    return key
+
+
+def test_a_second_command_needs_no_login_unless_something_has_changed(
+    owner: Owner, known_key: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "MAX_AGE_S", 10**10)
+    with owner.machine(known_key):
+        assert next_command(owner) == next_command(owner)
+        assert logins(owner) == 1
+        owner.configure("Compression yes")
+        next_command(owner)
+        assert logins(owner) == 2
+        monkeypatch.setattr(connections, "MAX_AGE_S", 1e-6)
+        next_command(owner)
+        assert logins(owner) == 3
+
+
+def test_an_open_connection_does_not_bypass_known_hosts(owner: Owner, known_key: Path) -> None:
+    with owner.machine(known_key):
+        next_command(owner)
+        for _ in range(2):
+            owner.cluster_hosts.write_text("")
+            next_command(owner)
+            assert owner.cluster_hosts.read_text(), "the key is recorded again"
+        owner.cluster_hosts.write_text(owner.name_of(new_key(owner.home, "other")))
+        with pytest.raises(HostKeyMismatch):
+            next_command(owner)
+
+
+def test_a_second_command_after_a_reboot_and_after_a_replacement(
+    owner: Owner, known_key: Path
+) -> None:
+    for _ in range(2):
+        with owner.machine(known_key):
+            assert next_command(owner, "echo in") == "in\n"
+    with owner.machine(new_key(owner.home, "other")), pytest.raises(HostKeyMismatch):
+        next_command(owner)
+
+
+def test_a_connection_that_has_gone_silent_is_not_used(
+    owner: Owner, known_key: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after a suspension of the laptop: nothing has closed it, and nothing answers on it."""
+    monkeypatch.setattr(connections, "MAX_AGE_S", 10**10)
+    with owner.machine(known_key):
+        silent = int(next_command(owner))
+        os.kill(silent, signal.SIGSTOP)
+        assert int(next_command(owner)) != silent
+        next_command(owner)
+        assert logins(owner) == 2
+        os.kill(silent, signal.SIGKILL)
+
+
+def test_a_directory_that_others_can_enter_gets_no_socket(owner: Owner) -> None:
+    directory = Path(os.environ["XDG_RUNTIME_DIR"], "nodeagent-ssh")
+    directory.mkdir()
+    directory.chmod(0o777)
+    with pytest.raises(HostError, match=r"it is not private to you.*remove it"):
+        next_command(owner)
+
+
+# -- Python scripts
+
+
+def run_python(client: SshClient, source: str, *arguments: str) -> RemoteResult:
+    return client.call(HERE, 'python3 - "$@"', *arguments, stdin=source.encode(), timeout_s=30)
+
+
+def test_scripts_share_a_session_and_nothing_else(owner: Owner, client: SshClient) -> None:
+    parent = "import os; print(os.getppid(), os.getenv('SET')); os.environ['SET'] = 'yes'"
+    with owner.machine(new_key(owner.home, "host")):
+        first = run_python(client, parent)
+        assert first.output.endswith(" None\n")
+        echo = "import sys; print(sys.argv[1:], repr(sys.stdin.read()), end=''); sys.exit('é')"
+        assert run_python(client, echo, *WORDS) == (1, f"{list(WORDS)} ''", "é\n")
+        assert run_python(client, "1 / 0").last_line == "ZeroDivisionError: division by zero"
+        assert run_python(client, "import os; os.kill(os.getpid(), 9)").exit_code == 137
+        long = run_python(client, f"print('{'x' * 10**6}' * 5)")
+        assert long.output == "x" * 5 * 10**6 + "\n"
+        assert run_python(client, parent) == first
+
+
+def test_a_script_runs_once_when_its_session_ends(owner: Owner, client: SshClient) -> None:
+    count = owner.home / "count"
+    counted = f"import os; print(os.getppid()); open('{count}', 'a').write('x')"
+    with owner.machine(new_key(owner.home, "host")):
+        os.kill(int(run_python(client, counted).output), signal.SIGKILL)
+        assert run_python(client, counted).exit_code == 0
+        with pytest.raises(LoginError):
+            run_python(client, f"{counted}; os.kill(os.getppid(), 9)")
+        assert count.read_text() == "xxx"
 
 
 # -- who answers there
@@ -344,7 +470,7 @@ def test_an_answer_without_end_is_cut_off(owner: Owner, client: SshClient, strea
     program = owner.home / "bin/ssh"
     program.write_text(program.read_text().replace("exec", f"echo $$ >{log}\nexec"))
     with owner.machine(new_key(owner.home, "host"), f"ForceCommand {stream}"):
-        with pytest.raises(HostError, match="it answers with more than 4 MiB"):
+        with pytest.raises(HostError, match="its answer is longer than 256 MiB"):
             client.run(HERE, "id", timeout_s=120)
         assert not Path(f"/proc/{log.read_text().strip()}").exists()
 
@@ -372,6 +498,7 @@ def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClien
             client.run(HERE, "echo no; printf 'x\\n%05000d' | tr 0 E >&2; exit 3", timeout_s=30)
         assert len(str(caught.value)) < 400
         (owner.home / "key.pub").write_text("")
+        close_connections()
         with pytest.raises(LoginError, match=f"Permission denied.*ssh-add.*try: ssh root@{HERE}"):
             SshClient(owner.cluster_hosts).run(HERE, "id", timeout_s=30)
 

@@ -23,8 +23,7 @@ from nodeagent.laptop.deploy.directories import mounted_paths
 from nodeagent.laptop.deploy.target import DeployTarget, ServiceRequest
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
-from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine import polling
 from nodeagent.machine.docker.image_names import registry_of
@@ -228,7 +227,7 @@ class _OneOff:
 
     def _ask(self, machine: Target, service: SwarmService) -> NodeOffer:
         script = script_for(one_off_on_node.examine, service.template.image)
-        return node_state.read_record(self._cluster, machine, script, NodeOffer)
+        return read_record(self._cluster, machine, script, NodeOffer)
 
     # -- Starting and removing
 

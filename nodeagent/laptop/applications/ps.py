@@ -89,7 +89,7 @@ class Overview:
 
 def read_overview(cluster: RemoteCluster, word: str | None) -> Overview:
     """List all services with one request, or what this name means with a second one."""
-    server, swarm, now = ask_manager(cluster)
+    server, swarm, now = ask_manager(cluster, *filter(None, [word]))
     ages = Ages(now)
     selection = Selection(swarm.services) if word is None else select(swarm, word)
     services = sorted(selection.services, key=lambda each: each.name)

@@ -17,8 +17,12 @@ from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
-from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    RemoteCommandFailed,
+    read_record,
+    run_command,
+)
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.machine.docker import data_on_node
@@ -201,7 +205,7 @@ class DeployTarget:
     def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, RegistryAnswer]:
         """Ask through the manager's Engine. `logins` lists each image with its login."""
         script = script_for(on_node.ask_registries, logins)
-        return node_state.read_record(self.cluster, self.server, script, _RegistryAnswers).answers
+        return read_record(self.cluster, self.server, script, _RegistryAnswers).answers
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
         return [node for node in nodes if self.cluster.machine_of(node) is None]
@@ -211,11 +215,11 @@ class DeployTarget:
 
     def read_engine(self, network_ids: Sequence[str]) -> EngineFacts:
         script = script_for(on_node.engine_facts, network_ids)
-        return node_state.read_record(self.cluster, self.server, script, EngineFacts)
+        return read_record(self.cluster, self.server, script, EngineFacts)
 
     def read_releases(self, stack: str) -> Sequence[JsonObject]:
         script = script_for(on_node.stored_releases, stack)
-        return node_state.read_record(self.cluster, self.server, script, _Releases).configs
+        return read_record(self.cluster, self.server, script, _Releases).configs
 
     def read_log(self, task_id: str) -> str:
         """Return the last lines of a task's log with their times; "" if it cannot be read."""
@@ -266,9 +270,7 @@ class DeployTarget:
         self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]
     ) -> SendResult:
         script = script_for(on_node.send, list(map(asdict, objects)), list(map(asdict, services)))
-        return node_state.read_record(
-            self.cluster, self.server, script, SendResult, timeout_s=SEND_TIMEOUT_S
-        )
+        return read_record(self.cluster, self.server, script, SendResult, timeout_s=SEND_TIMEOUT_S)
 
     def _run_on(self, node: SwarmNode, script: str, stdin: str = "") -> None:
         machine = self.cluster.machine_of(node)
@@ -290,9 +292,7 @@ class DeployTarget:
 
         def read(machine: Target) -> json_records.Record:
             script = script_of(names[machine])
-            return node_state.read_record(
-                cluster, machine, script, record_type, timeout_s=timeout_s
-            )
+            return read_record(cluster, machine, script, record_type, timeout_s=timeout_s)
 
         answers = cluster.on_each(read, list(names)).items()
         return {names[each]: it for each, it in answers if not isinstance(it, HostError)}

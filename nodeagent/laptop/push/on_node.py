@@ -8,7 +8,6 @@ import json
 import os
 import platform
 import sys
-import time
 from typing import Any
 
 from nodeagent.core import paths
@@ -75,27 +74,6 @@ def _is_swarm_leader(info: "dict[str, Any]") -> bool:
         return False
     node = ask_engine_or_none(f"/nodes/{swarm['NodeID']}") or {}
     return bool((node.get("ManagerStatus") or {}).get("Leader"))
-
-
-def swarm_listing() -> "dict[str, Any]":
-    """On a manager, return the Swarm's objects, without the large parts that nobody reads."""
-    nodes = ask_running_engine("/nodes")
-    if nodes is None:
-        return {"is_classic": read_text(paths.SWARM_MODE).strip() == "classic"}
-    services, tasks = ask_engine("/services"), ask_engine("/tasks")
-    for task in tasks:
-        task.pop("NetworksAttachments", None)
-        if task["Status"]["State"] == "shutdown":
-            task.pop("Spec", None)
-    return {"nodes": nodes, "services": services, "tasks": tasks, "now": time.time()}
-
-
-def cluster_state() -> "dict[str, Any]":
-    """On a server, return Consul's members and voters, and the Swarm's objects, if it has them."""
-    peers = start_program(paths.LAUNCHER, "consul", "operator", "raft", "list-peers")
-    members = start_program(paths.LAUNCHER, "consul", "members")
-    swarm = swarm_listing()
-    return {"peers": peers.communicate()[0], "members": members.communicate()[0], **swarm}
 
 
 def ask_consul() -> "dict[str, Any]":

@@ -13,7 +13,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import cached_property
 from typing import IO, Any, BinaryIO, TypeVar
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import Exit, HostError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -146,6 +146,30 @@ def describe_error(machine: Target, error: HostError) -> str:
     return one_line(f"{machine.name}: {error.cause}{hint}")
 
 
+def read_record(
+    cluster: RemoteCluster,
+    machine: Target,
+    script: str,
+    record_type: type[json_records.Record],
+    *arguments: str,
+    timeout_s: float = COMMAND_TIMEOUT_S,
+) -> json_records.Record:
+    """Run a Python script on a machine, and return the record that it prints; raises HostError."""
+    answer = cluster.shell.call(
+        machine.ssh,
+        'python3 - "$@"',
+        *arguments,
+        stdin=script.encode(),
+        timeout_s=timeout_s,
+    )
+    if answer.exit_code != 0:
+        raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))
+    record = json_records.parse(record_type, answer.output)
+    if record is None:
+        raise HostError("inspect", machine.name, f"unclear answer: {one_line(answer.output[:200])}")
+    return record
+
+
 def query_json(
     cluster: RemoteCluster,
     machine: Target,
@@ -246,6 +270,13 @@ def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:
     cluster.say(f"on {machine.name}:")
     for line in lines:
         cluster.say(f"  {line}")
+
+
+def listed_servers(cluster: RemoteCluster) -> list[Target]:
+    """Return the servers in the list; raises UsageError if it has none."""
+    if not cluster.servers:
+        raise UsageError(f"this needs a server: add one to {cluster.directory.machines_file}")
+    return cluster.servers
 
 
 def servers_first(machines: Sequence[Target]) -> list[Target]:

@@ -13,8 +13,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
 from nodeagent.machine import polling
 from nodeagent.machine.model import Entries, Entry, Op
 from nodeagent.machine.ssh.remote_script import script_for
@@ -77,7 +76,7 @@ class RemoteConsul:
         kind, cause = HostError, ""
         for server in tuple(self.servers):
             try:
-                answer = node_state.read_record(self.cluster, server, SCRIPT, _Answer, *request)
+                answer = read_record(self.cluster, server, SCRIPT, _Answer, *request)
             except HostError:
                 self.servers.sort(key=server.__eq__)  # it is asked last from now on
                 continue

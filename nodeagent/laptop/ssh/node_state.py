@@ -8,28 +8,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line, shell_command
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, read_record
 from nodeagent.laptop.ssh.readiness import NodeStatus
-from nodeagent.machine.docker.responses import (
-    parse_swarm_node,
-    parse_swarm_service,
-    parse_swarm_task,
-)
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.swarm_records import Adoption
-from nodeagent.shared.swarm_listing import SwarmListing
 
 INSPECT_SCRIPT = script_for(on_node.node_state)
-SWARM_SCRIPT = script_for(on_node.swarm_listing)
 
 
 @frozen_dataclass
@@ -105,29 +96,6 @@ class NodeState:
         return adoption is not None and adoption.is_as_found
 
 
-@frozen_dataclass
-class SwarmReport:
-    """The Swarm's objects from the Engine's API; empty if the Engine is down or has no leader."""
-
-    nodes: tuple[JsonObject, ...] = ()
-    services: tuple[JsonObject, ...] = ()
-    tasks: tuple[JsonObject, ...] = ()
-    now: float = 0.0  # by the server's clock
-    is_classic: bool = False
-
-    @property
-    def listing(self) -> SwarmListing:
-        """The parsed objects; raises HostError if they are malformed."""
-        try:
-            return SwarmListing(
-                [parse_swarm_service(service) for service in self.services],
-                [parse_swarm_task(task) for task in self.tasks],
-                [parse_swarm_node(node) for node in self.nodes],
-            )
-        except (KeyError, TypeError) as error:
-            raise HostError("list the services of", "the Swarm", "unclear answer") from error
-
-
 def spec_digest(text: str) -> str:
     """Return the SHA-256 of a spec's file."""
     return hashlib.sha256(text.encode("utf-8", "replace")).hexdigest()
@@ -200,31 +168,3 @@ def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> 
             "nodeagent", "resume", cluster.directory.path, "--node", machine.name
         )
         raise RefusedError(f"{machine.name} is paused; first run: {resume}")
-
-
-def read_swarm(cluster: RemoteCluster, server: Target) -> SwarmReport:
-    return read_record(cluster, server, SWARM_SCRIPT, SwarmReport)
-
-
-def read_record(
-    cluster: RemoteCluster,
-    machine: Target,
-    script: str,
-    record_type: type[json_records.Record],
-    *arguments: str,
-    timeout_s: float = COMMAND_TIMEOUT_S,
-) -> json_records.Record:
-    """Run a Python script on a machine, and return the record that it prints; raises HostError."""
-    answer = cluster.shell.call(
-        machine.ssh,
-        'python3 - "$@"',
-        *arguments,
-        stdin=script.encode(),
-        timeout_s=timeout_s,
-    )
-    if answer.exit_code != 0:
-        raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))
-    record = json_records.parse(record_type, answer.output)
-    if record is None:
-        raise HostError("inspect", machine.name, f"unclear answer: {one_line(answer.output[:200])}")
-    return record

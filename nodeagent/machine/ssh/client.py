@@ -23,23 +23,22 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import IO
 
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
+from nodeagent.machine.ssh import interpreter, pipes
+from nodeagent.machine.ssh.connections import MAX_SILENCE_S, Connection
+from nodeagent.machine.ssh.interpreter import Interpreter, NotStartedError
 from nodeagent.machine.ssh.login import DEFAULT_USER, SESSION_KEEPALIVE_S, Login, RemoteResult
 
 CONNECT_TIMEOUT_S = 10
-CONTROL_PERSIST_S = 20  # how long an idle connection stays open for the next command
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
 SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
-MAX_OUTPUT_BYTES = 4 * 2**20  # the longest real output describes how an Engine was installed
 MAX_LINE_BYTES = 4096
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
-CHUNK_BYTES = 2**16  # read or written at once
 # The error message of `sudo -n`, in both sudo and sudo-rs.
 _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authentication) is req")
 # The message for root on a cloud image with its own default user: cloud-init's `disable_root_opts`.
@@ -206,10 +205,7 @@ class _LoginSettings:
     user_files: tuple[str, ...]  # the user's own known hosts
     global_files: tuple[str, ...]
     is_strict: bool  # an unknown key is refused
-
-
-class _OutputTooLargeError(Exception):
-    """The other side has sent more than MAX_OUTPUT_BYTES."""
+    text: str  # all settings, as `ssh -G` prints them
 
 
 class SshClient:
@@ -223,9 +219,23 @@ class SshClient:
         """
         self._known_hosts = str(known_hosts)
         self._logins: dict[str, _LoginSettings] = {}
-        # For the control sockets. On macOS their paths are limited to 104 bytes, and TMPDIR alone
-        # takes 49.
-        self._sockets = TemporaryDirectory(prefix="nodeagent-", dir="/tmp")
+        self._host_keys: dict[str, str] = {}
+        self._connections: dict[str, Connection] = {}
+        self._locks: dict[str, threading.RLock] = {}
+
+    def prepare(self, machine: str) -> None:
+        """Begin to log in, and to start Python there, while the caller is still loading.
+
+        This does nothing if the host key is new, which has to be reported. The first command
+        reports any error.
+        """
+
+        def start() -> None:
+            with self._lock(machine), contextlib.suppress(HostError, OSError):
+                if machine not in self._connections and self.known_host_key(machine):
+                    self._connection(machine).keep(self._new_interpreter(machine))
+
+        threading.Thread(target=start, daemon=True).start()
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
@@ -246,31 +256,18 @@ class SshClient:
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         """Like `run`, but a failed script is not an error: the result contains its exit code."""
-        command = self._ssh_command(machine, script, arguments)
-        try:
-            exit_code, output, errors = _run_with_output_limit(command, stdin, timeout_s)
-        except subprocess.TimeoutExpired as error:
-            reason = f"no end within {timeout_s:.0f} s"
-            raise HostError("run a command on", machine, reason) from error
-        except _OutputTooLargeError as error:
-            reason = (
-                f"it answers with more than {MAX_OUTPUT_BYTES // 2**20} MiB, which no node does"
-            )
-            raise HostError("run a command on", machine, reason) from error
-        except OSError as error:
-            raise HostError("run", "ssh", error) from error
-        result = RemoteResult(
-            exit_code, output.decode("utf-8", "replace"), errors.decode("utf-8", "replace")
-        )
+        result = self._execute(machine, script, arguments, stdin, timeout_s)
+        exit_code = result.exit_code
         if exit_code and _SUDO_WANTS_PASSWORD.match(result.last_line):
             hint = f"give {Login.parse(machine).user} sudo without a password, or log in as root"
             reason = result.last_line[:MAX_MESSAGE_CHARACTERS]
             raise HostError("run a command on", machine, reason, hint)
         if other_user := _NAMES_OTHER_USER.match(result.output):
+            self._connection(machine).abandon()  # it keeps the settings that it was opened with
             hint = f"write its login as {other_user[1]}@{machine.rpartition('@')[2]}"
             raise HostError("log in to", machine, f"it asks for the user {other_user[1]}", hint)
         if result.output.startswith(_ASKS_TO_WAIT):
-            self._close_connection(command)
+            self._connection(machine).abandon()
             raise LoginError("log in to", machine, result.output.strip()[:MAX_MESSAGE_CHARACTERS])
         if exit_code != SSH_ERROR_EXIT_CODE:
             return result
@@ -281,10 +278,48 @@ class SshClient:
             hint = f"run ssh-add if your key has a passphrase, or {hint}"
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
-    def _close_connection(self, command: Sequence[str]) -> None:
-        """Close a command's shared connection, which keeps the sshd settings it was opened with."""
-        program, *arguments = command[:-1]
-        subprocesses.run_to_end("ssh", [program, "-O", "exit", *arguments], CONNECT_TIMEOUT_S)
+    def _execute(
+        self, machine: str, script: str, arguments: Sequence[str], stdin: bytes, timeout_s: float
+    ) -> RemoteResult:
+        """Return the script's result, or ssh's; raises HostError if there is neither."""
+        deadline = time.monotonic() + timeout_s
+        try:
+            if script in interpreter.PYTHON_SCRIPTS:
+                return self._run_python(machine, stdin.decode(), arguments, deadline)
+            command = self._confirmed_command(machine, script, arguments)
+            with contextlib.closing(pipes.PipedProgram(command)) as ssh:
+                ssh.send(stdin, is_last=True)
+                return ssh.wait(deadline)
+        except TimeoutError as error:
+            reason = f"no end within {timeout_s:.0f} s"
+            raise HostError("run a command on", machine, reason) from error
+        except pipes.OutputTooLargeError as error:
+            reason = f"its answer is longer than {pipes.MAX_OUTPUT_BYTES // 2**20} MiB"
+            raise HostError("run a command on", machine, reason) from error
+        except OSError as error:
+            raise HostError("run", "ssh", error) from error
+
+    def _run_python(
+        self, machine: str, source: str, arguments: Sequence[str], deadline: float
+    ) -> RemoteResult:
+        connection = self._connection(machine)
+        is_unconfirmed = connection.is_unconfirmed
+        start_deadline = time.monotonic() + MAX_SILENCE_S if is_unconfirmed else deadline
+        python = connection.take_interpreter() or self._new_interpreter(machine)
+        try:
+            result = python.run(source, arguments, deadline, start_deadline)
+        except NotStartedError:
+            if is_unconfirmed:
+                connection.abandon()
+            python = self._new_interpreter(machine)
+            result = python.run(source, arguments, deadline, deadline)
+        connection.is_unconfirmed = False
+        connection.keep(python)
+        return result
+
+    def _new_interpreter(self, machine: str) -> Interpreter:
+        script, argument = interpreter.START
+        return Interpreter(self._ssh_command(machine, script, [argument]))
 
     def attach(
         self,
@@ -299,7 +334,7 @@ class SshClient:
         There is no limit on its time or its output, as when the user runs ssh. Raises LoginError
         if the session cannot be opened or is interrupted; ssh has then printed the reason.
         """
-        command = self._ssh_command(machine, script, arguments)
+        command = self._confirmed_command(machine, script, arguments)
         try:
             exit_code = _run_with_sanitized_errors(command, output, stdin)
         except OSError as error:
@@ -314,7 +349,7 @@ class SshClient:
 
         Nothing is filtered, as when the user runs ssh: the output may be binary, or for an editor.
         """
-        command = self._ssh_command(machine, script, arguments)
+        command = self._confirmed_command(machine, script, arguments)
         if has_terminal:
             command[command.index("-T")] = "-t"
         try:
@@ -325,7 +360,27 @@ class SshClient:
 
     def open_session(self, machine: str, script: str, *arguments: str) -> SshSession:
         """Start a script that runs until the session is closed, or until this process ends."""
-        return SshSession(machine, self._ssh_command(machine, script, arguments))
+        return SshSession(machine, self._confirmed_command(machine, script, arguments))
+
+    def _confirmed_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
+        """Return ssh's command line, after a test of any connection of an earlier command."""
+        if self._connection(machine).is_unconfirmed:
+            self._execute(machine, interpreter.PYTHON_SCRIPTS[0], (), b"", 3 * CONNECT_TIMEOUT_S)
+        return self._ssh_command(machine, script, arguments)
+
+    def _connection(self, machine: str) -> Connection:
+        with self._lock(machine):
+            if machine not in self._connections:
+                settings = f"{os.path.abspath(self._known_hosts)}\n{self._login_settings(machine)}"
+                self._connections[machine] = Connection(settings, self.known_host_key(machine))
+            return self._connections[machine]
+
+    def _lock(self, machine: str) -> threading.RLock:
+        return self._locks.setdefault(machine, threading.RLock())
+
+    def _forget_connection(self, machine: str) -> None:
+        self._connections.pop(machine, None)
+        self._host_keys.pop(machine, None)
 
     def _ssh_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
         login = Login.parse(machine)
@@ -339,14 +394,16 @@ class SshClient:
             *("-o", f"UserKnownHostsFile={files}"),  # the first one gets new keys
             *("-o", "ServerAliveInterval=15", "-o", "LogLevel=ERROR"),
             # One connection for all commands: `ufw limit ssh` refuses the sixth in 30 s.
-            *("-o", "ControlMaster=auto", "-o", f"ControlPersist={CONTROL_PERSIST_S}"),
-            *("-o", f"ControlPath={self._sockets.name}/%C"),
+            *self._connection(machine).options,
             *("--", login.destination, remote_command(login.destination, script, arguments)),
         ]
 
     def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
-        return self._known_hosts_of(machine).known_key()
+        with self._lock(machine):
+            if not self._host_keys.get(machine):
+                self._host_keys[machine] = self._known_hosts_of(machine).known_key()
+            return self._host_keys[machine]
 
     def replace_host_key(self, machine: str) -> list[str]:
         """Replace the known host key with the machine's current key; return the changed files.
@@ -360,10 +417,13 @@ class SshClient:
         if login.is_strict:
             hint = f"write its new key into {self._known_hosts}, as ssh-keyscan prints it"
             raise HostError("trust", machine, "you have set StrictHostKeyChecking", hint)
-        return known_hosts.replace_key(self._fetch_host_key(machine))
+        line = self._fetch_host_key(machine)
+        self._forget_connection(machine)
+        return known_hosts.replace_key(line)
 
     def forget_host_key(self, machine: str) -> None:
         """Remove the machine's key from the cluster's known_hosts, and not from the user's."""
+        self._forget_connection(machine)
         self._known_hosts_of(machine).remove_from(self._known_hosts)
 
     def _fetch_host_key(self, machine: str) -> str:
@@ -371,6 +431,8 @@ class SshClient:
 
         Unlike ssh-keyscan, ssh passes through the user's jump hosts. It does not log in.
         """
+        from tempfile import TemporaryDirectory  # it is slow to load
+
         with TemporaryDirectory(prefix="nodeagent-") as directory:
             file = Path(directory, "known_hosts")
             file.touch()
@@ -414,6 +476,7 @@ class SshClient:
                 user_files=_parse_file_list(settings.get("userknownhostsfile", "")),
                 global_files=_parse_file_list(settings.get("globalknownhostsfile", "")),
                 is_strict=settings.get("stricthostkeychecking") in ("true", "yes"),
+                text=printed,
             )
         return self._logins[machine]
 
@@ -456,66 +519,6 @@ def _run_with_sanitized_errors(
         command, stdin=stdin or subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
     ) as process:
         assert process.stderr is not None
-        while line := process.stderr.readline(CHUNK_BYTES):
+        while line := process.stderr.readline(pipes.CHUNK_BYTES):
             sys.stderr.write(line.decode("utf-8", "replace"))
     return process.returncode
-
-
-def _run_with_output_limit(
-    command: Sequence[str], stdin: bytes, timeout_s: float
-) -> tuple[int, bytes, bytes]:
-    """Run a program; return its exit code, its standard output and its standard error.
-
-    Unlike subprocess.run, it kills a program that writes more than MAX_OUTPUT_BYTES, and raises
-    _OutputTooLargeError.
-    """
-    deadline = time.monotonic() + timeout_s
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        received = {process.stdout.fileno(): b"", process.stderr.fileno(): b""}
-        unsent = memoryview(stdin)
-        try:
-            with selectors.DefaultSelector() as selector:
-                assert process.stdin is not None
-                os.set_blocking(process.stdin.fileno(), False)
-                selector.register(process.stdin, selectors.EVENT_WRITE)
-                for descriptor in received:
-                    selector.register(descriptor, selectors.EVENT_READ)
-                while selector.get_map():
-                    for key, _ in selector.select(deadline - time.monotonic()):
-                        if key.fd in received:
-                            _receive(key.fd, received, selector)
-                        else:
-                            unsent = _send(process.stdin, unsent, selector)
-                    if time.monotonic() >= deadline:
-                        raise subprocess.TimeoutExpired(command, timeout_s)
-            exit_code = process.wait(deadline - time.monotonic())
-        except BaseException:
-            process.kill()
-            raise
-    output, errors = received.values()
-    return exit_code, output, errors
-
-
-def _receive(descriptor: int, received: dict[int, bytes], selector: selectors.BaseSelector) -> None:
-    """Append a pipe's available data to `received`; raises _OutputTooLargeError."""
-    chunk = os.read(descriptor, CHUNK_BYTES)
-    received[descriptor] += chunk
-    if not chunk:
-        selector.unregister(descriptor)
-    if len(received[descriptor]) > MAX_OUTPUT_BYTES:
-        raise _OutputTooLargeError
-
-
-def _send(pipe: IO[bytes], unsent: memoryview, selector: selectors.BaseSelector) -> memoryview:
-    """Write as much as the pipe takes, and return the rest; close the pipe after the last byte."""
-    try:
-        unsent = unsent[pipe.write(unsent[:CHUNK_BYTES]) or 0 :]
-    except BrokenPipeError:  # the command has ended without reading it all
-        unsent = unsent[:0]
-    if not unsent:
-        selector.unregister(pipe)
-        pipe.close()
-    return unsent

@@ -13,8 +13,9 @@ from nodeagent.core.errors import LoginError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh import consul, node_state
+from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
+from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
 
@@ -72,7 +73,7 @@ class Machines:
         if stdin == IDENTITY_SCRIPT.encode():
             hostname = self.hostnames.get(name, name)
             return printed({"hostname": hostname, "spec": "cluster: demo"})
-        if stdin.decode() in (disruption.CLUSTER_SCRIPT, node_state.SWARM_SCRIPT):
+        if stdin.decode() in (disruption.CLUSTER_SCRIPT, SWARM_SCRIPT):
             return printed({"peers": "", "members": "", **self.swarm})
         if stdin.decode() == consul.SCRIPT and arguments[1] == "txn?consistent":  # no key exists
             return printed({"status": 200, "body": json.dumps({"Results": None})})
@@ -100,6 +101,9 @@ class Machines:
         assert not has_terminal
         self.sessions.append((NAMES_BY_LOGIN[machine], arguments))
         return 42
+
+    def prepare(self, machine: str) -> None:
+        pass
 
     def known_host_key(self, machine: str) -> str:
         return f"ED25519 of {machine}"

@@ -30,6 +30,7 @@ from nodeagent.laptop.push.push import Pusher, PushRequest
 from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness, shell
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
@@ -169,6 +170,9 @@ class Shell:
         node.lock_file = name
         return session
 
+    def prepare(self, machine: str) -> None:
+        pass
+
     def known_host_key(self, machine: str) -> str:
         return f"ED25519 of {machine}"
 
@@ -206,7 +210,7 @@ class Shell:
             shell.IDENTITY_SCRIPT: node.identity,
             machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: node.state,
-            node_state.SWARM_SCRIPT: lambda: self._swarm_listing(node),
+            SWARM_SCRIPT: lambda: self._swarm_listing(node),
             consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
             RUN_NODEAGENT: self.model.cluster_status,
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),

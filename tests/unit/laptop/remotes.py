@@ -101,6 +101,9 @@ class FakeShell:
     probed: list[str] = field(default_factory=list)
     probes: list[ProbeSession] = field(default_factory=list)  # that run now
 
+    def prepare(self, machine: str) -> None:
+        pass
+
     def known_host_key(self, machine: str) -> str:
         return self.remotes[machine].key
 

@@ -1,0 +1,95 @@
+"""Writes to a program's standard input while reading its two outputs, with limits on both."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import subprocess
+import time
+from collections.abc import Callable
+
+from nodeagent.machine.ssh.login import RemoteResult
+
+# Against output without end. A listing of a Swarm needs about 1 MiB for 1,500 tasks.
+MAX_OUTPUT_BYTES = 256 * 2**20
+CHUNK_BYTES = 2**16  # read or written at once
+
+
+class OutputTooLargeError(Exception):
+    """The program has written more than MAX_OUTPUT_BYTES."""
+
+
+class PipedProgram:
+    """A running program, and what it has written so far. Creating it raises OSError."""
+
+    def __init__(self, command: list[str]) -> None:
+        pipe = subprocess.PIPE
+        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0)
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        assert self._process.stderr is not None
+        self._input = self._process.stdin
+        os.set_blocking(self._input.fileno(), False)
+        self.output, self.errors = bytearray(), bytearray()
+        self._open = {self._process.stdout: self.output, self._process.stderr: self.errors}
+        self._pipes = (self._input, *self._open)
+        self._unsent = memoryview(b"")
+        self._is_last_input = False
+
+    def send(self, data: bytes, *, is_last: bool = False) -> None:
+        """Queue input for `wait_until`."""
+        self._unsent, self._is_last_input = memoryview(data), is_last
+
+    def wait_until(self, is_done: Callable[[], bool], deadline: float) -> bool:
+        """Return True once the condition holds, or False if the program closes its outputs first.
+
+        Raises OutputTooLargeError, or TimeoutError at the deadline of `time.monotonic`.
+        """
+        with selectors.DefaultSelector() as selector:
+            if not self._input.closed:
+                selector.register(self._input, selectors.EVENT_WRITE)
+            for pipe in self._open:
+                selector.register(pipe, selectors.EVENT_READ, pipe)
+            while self._open and not is_done():
+                if time.monotonic() >= deadline:
+                    raise TimeoutError
+                for key, _ in selector.select(deadline - time.monotonic()):
+                    if key.data is None:
+                        self._write(selector)
+                    elif chunk := os.read(key.fd, CHUNK_BYTES):
+                        self._open[key.data] += chunk
+                    else:
+                        selector.unregister(key.data)
+                        del self._open[key.data]
+                if len(self.output) + len(self.errors) > MAX_OUTPUT_BYTES:
+                    raise OutputTooLargeError
+        return is_done()
+
+    def wait(self, deadline: float) -> RemoteResult:
+        """Wait until the program exits; raises as `wait_until` does."""
+        self.wait_until(lambda: False, deadline)
+        try:
+            return self.result(self._process.wait(deadline - time.monotonic()))
+        except subprocess.TimeoutExpired as error:
+            raise TimeoutError from error
+
+    def result(self, exit_code: int) -> RemoteResult:
+        output, errors = (each.decode("utf-8", "replace") for each in (self.output, self.errors))
+        return RemoteResult(exit_code, output, errors)
+
+    def close(self) -> None:
+        """Kill the program if it is still running."""
+        self._process.kill()
+        self._process.wait()
+        for pipe in self._pipes:
+            pipe.close()
+
+    def _write(self, selector: selectors.BaseSelector) -> None:
+        try:
+            self._unsent = self._unsent[self._input.write(self._unsent[:CHUNK_BYTES]) or 0 :]
+        except BrokenPipeError:  # the program has ended without reading it all
+            self._unsent = self._unsent[:0]
+        if not self._unsent:
+            selector.unregister(self._input)
+            if self._is_last_input:
+                self._input.close()
