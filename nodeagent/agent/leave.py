@@ -13,7 +13,6 @@ or that would lose its quorum without this node. Only `--drop-swarm` lets the la
 from __future__ import annotations
 
 import functools
-import shlex
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
@@ -197,8 +196,8 @@ def _leave_swarm(
     if record.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
         return change(_LEAVE_SWARM)
     if state.entries is None:
-        node = shlex.quote(state.swarm.node_id or state.node)  # a former entry may have its name
-        drain = f"docker node update --availability drain {node}"
+        node = state.swarm.node_id or state.node  # a former entry may have its name
+        drain = shell_command("docker", "node", "update", "--availability", "drain", node)
         return block(
             "the servers no longer know this node's token, so it cannot ask them for anything",
             fix=f"on a server: {drain}; then here: {_LEAVE_ANYWAY}",

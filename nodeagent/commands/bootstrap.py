@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -89,9 +88,9 @@ def run(arguments: argparse.Namespace) -> int:
             raise UsageError("give the machines either as arguments or with --machines, not both")
         arguments.machines = arguments.machines_file
     if Path(arguments.name).is_file():
+        example = shell_command("nodeagent", "bootstrap", "demo", arguments.name)
         raise UsageError(
-            f"{arguments.name} is a file, and the cluster's name comes first: nodeagent bootstrap "
-            f"demo {shlex.quote(arguments.name)}"
+            f"{arguments.name} is a file, and the cluster's name comes first: {example}"
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")

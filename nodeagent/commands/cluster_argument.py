@@ -63,7 +63,9 @@ def check_node_option(arguments: argparse.Namespace) -> None:
     if arguments.node is None:
         return
     if arguments.directory is None:
-        command = f"nodeagent {arguments.command_name} CLUSTER --node {arguments.node}"
+        command = shell_command(
+            "nodeagent", *arguments.command_name.split(), "CLUSTER", "--node", arguments.node
+        )
         raise UsageError(f"--node needs the cluster directory: {command}")
     if getattr(arguments, "cluster", False):
         raise UsageError("--node is for one node, and --cluster for all: drop one")

@@ -78,19 +78,20 @@ def run(arguments: argparse.Namespace) -> int:
     )
     answer = drainer.wait_for_drain(request, say)
     node = drainer.node
+    back = shell_command("sudo", "nodeagent", "drain", "--back", node)
+    force = shell_command("sudo", "nodeagent", "drain", "--force", node)
     if answer.state == "done":
-        say(f"{answer.message}; to end that: sudo nodeagent drain --back {node}")
+        say(f"{answer.message}; to end that: {back}")
         return Exit.OK
     if answer.state == "stopped":
         drainer.cancel_request()
         if objection := data_objection(answer.local_data):
-            force = f"To drain it regardless: sudo nodeagent drain --force {node}"
-            print(objection.describe(force, drainer.spec.cluster))
+            print(objection.describe(f"To drain it regardless: {force}", drainer.spec.cluster))
             return Exit.BLOCKED
         say(f"{node} keeps its tasks: {answer.message}")
-        say(f"correct that; or: sudo nodeagent drain --force {node}")
+        say(f"correct that; or: {force}")
         return Exit.BLOCKED
-    say(f"{answer.message}; the drain continues; to cancel it: sudo nodeagent drain --back {node}")
+    say(f"{answer.message}; the drain continues; to cancel it: {back}")
     return Exit.WAITING
 
 
@@ -143,7 +144,7 @@ def _end_drain(drainer: DrainClient) -> int:
     node = drainer.node
     if drainer.current_request() is None:
         say(f"nodeagent has not drained {node}; to end a drain by Docker, run on a server:")
-        print(f"docker node update --availability active {node}")
+        print(shell_command("docker", "node", "update", "--availability", "active", node))
         return Exit.OK
     drainer.cancel_request()
     if not drainer.wait_until_undrained():

@@ -9,6 +9,7 @@ user's computer.
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -110,19 +111,17 @@ def _without_node_option(argv: Sequence[str]) -> tuple[list[str], str | None]:
 
 
 def _refusal(relay: Relay) -> UsageError:
-    import shlex
 
     from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER
 
     name = relay.words[0]
-    directory = shlex.quote(str(relay.directory))
     node = [relay.node] if relay.node else []
     on_node = shell_command(
         "nodeagent", "ssh", relay.directory, *node, "--", "nodeagent", *relay.words
     )
     # With --node, do not suggest `uninstall`, which would reset all nodes.
     command = COMMANDS_FOR_A_CLUSTER.get("leave" if name == "reset" and node else name, "")
-    command = command.replace("NODE", shell_command(*node) or "NODE").replace("CLUSTER", directory)
-    command = command or on_node
+    values = {"CLUSTER": shell_command(relay.directory), "NODE": shell_command(*node) or "NODE"}
+    command = re.sub("CLUSTER|NODE", lambda found: values[found[0]], command) or on_node
     name = "secrets new" if name == "secrets" else name
     return UsageError(f"{name} does not take a cluster directory; for a cluster, run: {command}")

@@ -11,7 +11,6 @@ import argparse
 import json
 import logging
 import os
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -152,7 +151,9 @@ def _validate_file(file: Path, arguments: argparse.Namespace) -> None:
         first, *others = error.problems
         if first.path or first.hint or file.suffix not in (".txt", ".ini", ".csv"):
             raise
-        hint = f"for a list of machines: nodeagent validate --machines {shlex.quote(str(file))}"
+        hint = "for a list of machines: " + shell_command(
+            "nodeagent", "validate", "--machines", file
+        )
         raise SpecError((first._replace(hint=hint), *others)) from error
     file_name = input_file.display_name(file)
     if arguments.must_try_files:

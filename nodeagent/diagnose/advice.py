@@ -91,7 +91,7 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
             evidence = (*finding.evidence, WOULD_NOT_START)
             finding = replace(finding, evidence=evidence, fix=(), look=look)
         elif containers_to_start:
-            start = safe(f"docker start {shell_command(*containers_to_start)}")
+            start = safe(shell_command("docker", "start", *containers_to_start))
             finding = replace(finding, fix=(*finding.fix, start))
         results.append(replace(result, finding=finding))
     return replace(verdict, results=tuple(results))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -554,7 +553,7 @@ def _ssh_findings(
     is_quorum_lost = not (is_nobody_examined or reports.state.consul_leader) and lacks_majority(
         reports.by_machine, reports.answers
     )
-    directory = shlex.quote(reports.directory)
+    directory = reports.directory
     ssh_findings = []
     for (check, status, cause), machines in groups.items():
         fix = [safe(machine.login.command_line()) for machine in machines]
@@ -565,12 +564,15 @@ def _ssh_findings(
             fix.insert(0, safe(f"otherwise {start}" if is_quorum_lost else start))
             if not (is_nobody_examined or is_quorum_lost):
                 fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
-                logins = [shell_command(each.name, each.ssh) for each in machines]
-                fix += [loses_data(f"nodeagent add {directory} {e} --replace") for e in logins]
+                add = ("nodeagent", "add", directory)
+                fix += [
+                    loses_data(shell_command(*add, each.name, each.ssh, "--replace"))
+                    for each in machines
+                ]
         if is_quorum_lost and status == "fail":
             fix[:0] = [
                 safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),
-                loses_data(f"nodeagent recover {directory}"),
+                loses_data(shell_command("nodeagent", "recover", directory)),
             ]
         evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)
         finding = Finding(cause=cause, evidence=evidence, fix=tuple(fix))

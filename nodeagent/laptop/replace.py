@@ -165,7 +165,7 @@ def _check_is_new(new: Target, facts: MachineFacts) -> None:
             "ready, run this again"
         )
     if facts.hostname != short_hostname(new.name):
-        command = new.login.command_line(f"hostnamectl set-hostname {new.name}")
+        command = new.login.command_line(shell_command("hostnamectl", "set-hostname", new.name))
         raise RefusedError(
             f"the machine at {new.ssh} is called {facts.hostname!r}, and needs the host name of "
             f"the one that it replaces: {command}"

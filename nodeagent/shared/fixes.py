@@ -5,11 +5,11 @@ The check that gives the advice states all three. Nothing is inferred from the c
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable
 from functools import partial
 from typing import Literal
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 Risk = Literal[
@@ -68,7 +68,7 @@ def place_in(line: str) -> str:
 
 def node_place(name: str) -> str:
     """Return a quoted node name: a node chooses its name, and interactive zsh has no comments."""
-    return shlex.quote(name)
+    return shell_command(name)
 
 
 def worst_risk(fixes: Iterable[Fix]) -> Risk:

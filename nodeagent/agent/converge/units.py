@@ -13,6 +13,7 @@ from nodeagent.agent.converge.changes import (
     StartUnit,
 )
 from nodeagent.agent.converge.plan import Plan, block, change, wait
+from nodeagent.core.control_characters import shell_command
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 
@@ -62,8 +63,8 @@ def unmask_command(name: str, file_state: str) -> str:
 
     A runtime mask, which lasts until the next boot, is not removed by a plain `systemctl unmask`.
     """
-    option = "--runtime " if file_state == "masked-runtime" else ""
-    return f"systemctl unmask {option}{name}"
+    options = ["--runtime"] if file_state == "masked-runtime" else []
+    return shell_command("systemctl", "unmask", *options, name)
 
 
 def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
@@ -71,4 +72,6 @@ def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | N
     if not unit.has_failed:
         return None
     last_line = f": {journal[-1]}" if journal else ""
-    return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}", effect="shows-log")
+    return block(
+        f"{name} fails{last_line}", fix=shell_command("journalctl", "-u", name), effect="shows-log"
+    )

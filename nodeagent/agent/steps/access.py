@@ -36,6 +36,7 @@ from nodeagent.agent.steps.secrets import (
     read_node_secrets,
 )
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Member, Token
@@ -182,10 +183,10 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
         return done("security is off: whoever reaches Consul may do everything there")
     assert state.own_tokens is not None
     if state.problem:
+        delete = shell_command("nodeagent", "consul", "kv", "delete", _published_secrets_key(spec))
         return block(
             state.problem,
-            fix=f"nodeagent consul kv delete {_published_secrets_key(spec)}, on a server: its own "
-            "file counts",
+            fix=f"{delete}, on a server: its own file counts",
             effect="loses-data",
         )
     if state.newer_secrets is not None:

@@ -8,7 +8,6 @@ read only when it does not run. engine.py decides from that state alone.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from nodeagent.agent.converge.changes import Change, RenameOutsideSandbox, Resta
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.agent.steps import dns, mtu, swarm_mode
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd import NETWORK_DB
@@ -383,7 +383,7 @@ def plan_network_database_reset(
             "the Engine's network database contains its bridge twice, and it cannot start with "
             "that (moby issue 49291); without that file it can, but your own networks are in it, "
             f"too{names}",
-            fix=f"mv -n {shlex.quote(str(db_path))} /root/; systemctl restart docker; "
+            fix=f"{shell_command('mv', '-n', db_path, '/root/')}; systemctl restart docker; "
             "docker network create …",
             effect="restarts-engine",
         )

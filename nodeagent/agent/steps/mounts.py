@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from pathlib import Path
@@ -26,6 +25,7 @@ from nodeagent.agent.converge.changes import RemoveFile, RestartUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, block, change, wait
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_records, json_text, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import DiskMount
 from nodeagent.machine.protocols import Host
@@ -163,10 +163,11 @@ def check_missing_disks(state: DisksState) -> Plan | None:
         if disk is None:
             continue
         if state.is_disk_missing(directory):
+            command = shell_command("mount", disk.disk, disk.mount_point)
             return block(
                 f"the disk with this node's data is not mounted: it was {disk.disk} at "
                 f"{disk.mount_point}",
-                fix=f"mount {disk.disk} {shlex.quote(disk.mount_point)}; {_FIX_IF_DATA_IS_LOST}",
+                fix=f"{command}; {_FIX_IF_DATA_IS_LOST}",
             )
         current = _innermost_disk(mounts)
         if current is not None and _is_other_disk(disk, current):
@@ -185,10 +186,10 @@ def _await_mount(mount: DiskMount) -> Plan:
         return wait(
             f"{mount.disk} to be mounted at {mount.mount_point}, where this node's data belongs"
         )
-    mount_point = shlex.quote(str(mount.mount_point))
+    start = shell_command("systemctl", "start", mount.mount_point)
     return block(
         f"the disk with this node's data is not mounted: {mount.disk} at {mount.mount_point}",
-        fix=f"systemctl start {mount_point}; if that disk is permanently gone: remove it from "
+        fix=f"{start}; if that disk is permanently gone: remove it from "
         f"{mount.source_file}, and systemctl daemon-reload",
     )
 
@@ -209,11 +210,11 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
         return None
     if state.containers:
         names = ", ".join(state.containers)
-        units = " ".join(state.late_mounts)
+        restart = shell_command("systemctl", "restart", *state.late_mounts)
         return block(
             "the Engine has started before the disk with its data was mounted, and has created "
             f"containers outside that disk: {names}",
-            fix=f"when their contents are no longer needed: systemctl restart {units}",
+            fix=f"when their contents are no longer needed: {restart}",
             effect="restarts",
         )
     restarts = []

@@ -10,7 +10,6 @@ kind, or does not support the cluster's kind, is blocked.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -155,7 +154,7 @@ def _record_kind(spec: NodeSpec, kind: swarm_mode.Kind) -> Plan | None:
 
 def _block_on_other_kind(spec: NodeSpec, chosen: swarm_mode.Mode, agreed: str) -> Plan:
     key = swarm_mode.cluster_mode_key(spec)
-    delete_key = f"nodeagent consul kv delete {key}"
+    delete_key = shell_command("nodeagent", "consul", "kv", "delete", key)
     if agreed not in ("classic", "native"):
         problem = f"Consul's key {key} contains neither classic nor native"
         return block(problem, fix=delete_key, effect="loses-data")
@@ -202,9 +201,10 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
     try:
         record = SwarmRecord.parse(state.entries.get(record_key))
     except ValueError:
+        get = shell_command("nodeagent", "consul", "kv", "get", record_key)
         return block(
             f"Consul's key {record_key} does not hold a record from nodeagent",
-            fix=f"nodeagent consul kv get {record_key}; if nobody needs it, kv delete",
+            fix=f"{get}; if nobody needs it, kv delete",
             effect="loses-data",
         )
     is_member = record is not None and swarm.cluster_id in ("", record.swarm_id)
@@ -420,7 +420,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
     if not spec.is_server:
         return block(
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
-            fix=f"on a manager: docker node demote {shlex.quote(swarm.node_id)}",
+            fix=f"on a manager: {shell_command('docker', 'node', 'demote', swarm.node_id)}",
         )
     keys = KvKeys(spec.key_prefix)
     key = keys.server_swarm_id(state.node)
@@ -490,10 +490,11 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
         )
     if not managers and spec.servers == 1:
         restore = shell_command("nodeagent", "restore", spec.cluster, "--machines", "FILE")
+        delete = shell_command("nodeagent", "consul", "kv", "delete", keys.state)
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
             fix=f"to get it back from a backup, on your computer: {restore}; "
-            f"if there is none, to create a new Swarm: nodeagent consul kv delete {keys.state}",
+            f"if there is none, to create a new Swarm: {delete}",
             effect="loses-data",
         )
     if not managers:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import CLOCK, Context, FactSource
@@ -110,7 +111,7 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
         cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
         yield failure(
             cause=cause,
-            evidence=(f"openssl x509 -noout -dates -in {path}",),
+            evidence=(shell_command("openssl", "x509", "-noout", "-dates", "-in", path),),
             fix=RESUME_AND_APPLY,
             explains=BROKEN_WITHOUT_SWARM,
         )

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import MODE, Context, FactSource
 from nodeagent.diagnose.engine.data_root import (
     DATA_ROOT,
@@ -72,7 +72,7 @@ def _check_crash_loops(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"container {name} keeps exiting: {reason}",
             evidence=(f"docker inspect {name}: RestartCount {container['restarts']}",),
-            look=(f"docker logs --tail 20 {shlex.quote(name)}",),
+            look=(shell_command("docker", "logs", "--tail", "20", name),),
         )
 
 
@@ -168,11 +168,13 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
         if log["size_bytes"] <= BIG_LOG_BYTES:
             continue
         size_gib = log["size_bytes"] / (1 << 30)
-        name = shlex.quote(log["name"])
+        name = log["name"]
         yield warning(
-            cause=f"the log of container {log['name']} has {size_gib:.1f} GiB",
+            cause=f"the log of container {name} has {size_gib:.1f} GiB",
             evidence=(log["path"], "a container gets new log limits only when it is created again"),
-            look=(f"docker inspect --format '{{{{.HostConfig.LogConfig}}}}' {name}",),
+            look=(
+                shell_command("docker", "inspect", "--format", "{{.HostConfig.LogConfig}}", name),
+            ),
         )
     step = find_step(facts, "engine")
     if step.get("code") == "older-log-settings":

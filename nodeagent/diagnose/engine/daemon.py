@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import MODE, SPEC, Context, FactSource
 from nodeagent.diagnose.engine.data_root import DATA_ROOT, DataRoot
@@ -130,7 +130,7 @@ def _check_data_root(facts: Facts) -> Iterator[Finding]:
             cause=reason,
             evidence=(f"data-root: {path}",),
             fix=_data_root_fix(facts),
-            look=(f"findmnt --target {shlex.quote(path)}",),
+            look=(shell_command("findmnt", "--target", path),),
             explains=BROKEN_WITHOUT_ENGINE,
         )
         return
@@ -168,18 +168,17 @@ def _data_root_fix(facts: Facts) -> Fixes:
     fails.
     """
     root = facts[DATA_ROOT]
-    path = shlex.quote(root["path"])
-    mount_point = shlex.quote(root["not_mounted"]) if root["not_mounted"] else ""
-    if mount_point and is_engine_running(facts):
+    mount = shell_command("mount", root["not_mounted"]) if root["not_mounted"] else ""
+    if mount and is_engine_running(facts):
         stop = restarts_engine("systemctl stop docker.socket docker.service")
-        return (stop, safe(f"mount {mount_point}"), safe("systemctl start docker.service"))
-    if mount_point:
+        return (stop, safe(mount), safe("systemctl start docker.service"))
+    if mount:
         return (
             safe("systemctl reset-failed docker.service"),
-            restarts_engine(f"mount {mount_point} && systemctl restart docker.service"),
+            restarts_engine(f"{mount} && systemctl restart docker.service"),
         )
     if root["uid"]:
-        return with_start_if_down(facts, (safe(f"chown root: {path}"),))
+        return with_start_if_down(facts, (safe(shell_command("chown", "root:", root["path"])),))
     return ()  # only the owner knows where the data is
 
 
@@ -213,17 +212,13 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
     unit = facts[ENGINE_SERVICE]
     socket = unit["containerd"]
     if socket and facts.is_active(paths.CONTAINERD_UNIT) and not unit["has_containerd"]:
-        path = shlex.quote(socket)
+        remove = f"[ ! -d {shell_command(socket)} ] || {shell_command('rmdir', socket)}"
         yield failure(
             cause=f"{socket} is gone, although {paths.CONTAINERD_UNIT} runs",
             evidence=(f"dockerd --containerd={socket}",),
             # Containers keep running, and the Engine finds the new socket automatically. Docker
             # creates a directory at that path if a container mounts the socket while it is gone.
-            fix=(
-                restarts(
-                    f"[ ! -d {path} ] || rmdir {path} && systemctl restart {paths.CONTAINERD_UNIT}"
-                ),
-            ),
+            fix=(restarts(f"{remove} && systemctl restart {paths.CONTAINERD_UNIT}"),),
             explains=(*BROKEN_WITHOUT_ENGINE, "consul.*"),
         )
 

@@ -10,12 +10,12 @@ it is valid. A changed file is judged by dockerd itself.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.collect import CLOCK, MODE
@@ -124,7 +124,7 @@ def _syntax_error_finding(facts: Facts, problem: JsonProblem) -> Finding:
     line = problem.get("line", 0)
     column = problem.get("column", 0)
     position = f" (line {line}, column {column})" if line else ""
-    fix: Fixes = (safe(f"sudoedit +{line} {DAEMON_JSON}"),)
+    fix: Fixes = (safe(shell_command("sudoedit", f"+{line}", DAEMON_JSON)),)
     if kind in ("html", "encoding"):  # nothing in it is worth keeping
         fix = _replace_file_commands(facts)
     cause = f"{DAEMON_JSON} {problem['words']}{position}"
@@ -292,7 +292,7 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
         cause = (
             f"{setting} in {source_file}, and the Engine is in a native Swarm, which excludes that"
         )
-        fix: Fixes = (safe(f"sudoedit {shlex.quote(source_file)}", comment=f"remove {key}"),)
+        fix: Fixes = (safe(shell_command("sudoedit", source_file), comment=f"remove {key}"),)
         if key in flags:
             fix += (safe("systemctl daemon-reload"),)
         yield _start_failure_finding(facts, cause, evidence, fix=fix)

@@ -9,6 +9,7 @@ from typing import TypedDict
 
 from nodeagent.agent.steps.dns import ADDRESS
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, retry_on_timeout
@@ -163,11 +164,12 @@ def _other_rule_set_finding(other: OtherChains, *, is_moved: bool) -> Finding:
     name = other["name"]
     evidence = (f"iptables-{name}-save: {other['chains']} chains of the Engine's",)
     if is_moved:
+        program = f"/usr/sbin/iptables-{name}"
         return warning(
             cause=f"iptables was switched from {name} to {current} under the running Engine: "
             "networks and ports that it makes now do not work",
             evidence=evidence,
-            fix=(safe(f"update-alternatives --set iptables /usr/sbin/iptables-{name}"),),
+            fix=(safe(shell_command("update-alternatives", "--set", "iptables", program)),),
         )
     cause = f"the Engine's rules are in both rule sets of iptables, {current} and {name}"
     fix = (restarts("systemctl reboot"),)  # it empties both, and the Engine then fills one
@@ -238,14 +240,14 @@ def _check_bridges(facts: Facts) -> Iterator[Finding]:
             cause = f"the bridge {bridge} of network {network['name']} is gone"
             yield failure(
                 cause=cause,
-                evidence=(f"ip link show {bridge}",),
+                evidence=(shell_command("ip", "link", "show", bridge),),
                 fix=RESTART_ENGINE,
                 explains=BROKEN_WITHOUT_SWARM,
             )
         elif bridge == "docker0" and not addresses[bridge]:
             yield failure(
                 cause=f"{bridge} has lost its address",
-                evidence=(f"ip -4 address show {bridge}",),
+                evidence=(shell_command("ip", "-4", "address", "show", bridge),),
                 fix=RESTART_ENGINE,
                 explains=BROKEN_WITHOUT_SWARM,
             )

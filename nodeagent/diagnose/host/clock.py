@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any, TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.core.quantities import format_duration, format_time
@@ -123,7 +124,7 @@ def _check_clock_skew(facts: Facts) -> Iterator[Finding]:
             cause=f"{latest['path']} is not valid before {valid_from}, "
             f"and it is {format_time(now)} here",
             evidence=(
-                f"openssl x509 -noout -dates -in {latest['path']}",
+                shell_command("openssl", "x509", "-noout", "-dates", "-in", latest["path"]),
                 f"date -u: {format_time(now)}",
             ),
             fix=SYNC_CLOCK,
@@ -137,7 +138,7 @@ def _check_clock_skew(facts: Facts) -> Iterator[Finding]:
             yield failure(
                 cause=f"the clock is at least {behind} behind: "
                 f"{path} is from {format_time(written_at)}",
-                evidence=(f"stat {path}", f"date -u: {format_time(now)}"),
+                evidence=(shell_command("stat", path), f"date -u: {format_time(now)}"),
                 fix=SYNC_CLOCK,
                 confidence="likely",
                 explains=BROKEN_BY_WRONG_CLOCK,

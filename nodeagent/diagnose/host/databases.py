@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.data_root import data_root
@@ -93,10 +94,10 @@ def _new_database_commands(facts: Facts, path: str) -> Fixes:
     elif path == CONTAINERD_DATABASE:
         unit = paths.CONTAINERD_UNIT
     return (
-        restarts(f"systemctl stop {unit}", stops_engine=unit == paths.ENGINE_UNIT),
+        restarts(shell_command("systemctl", "stop", unit), stops_engine=unit == paths.ENGINE_UNIT),
         move_away_command(facts, path),
-        safe(f"systemctl reset-failed {unit}"),
-        safe(f"systemctl start {unit}"),
+        safe(shell_command("systemctl", "reset-failed", unit)),
+        safe(shell_command("systemctl", "start", unit)),
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, TypedDict, cast
 
 from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import GIB, format_size, is_disk_full
 from nodeagent.diagnose.collect import Context, FactSource
@@ -243,8 +243,8 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
             continue
         finding = Finding(
             cause=f"the disk of {directory} {'is full' if is_full else 'is nearly full'}",
-            evidence=(f"df {shlex.quote(directory)}: {100 * free / size:.1f} % free",),
-            look=(f"du -xh -d2 {shlex.quote(directory)} | sort -h | tail",),
+            evidence=(f"{shell_command('df', directory)}: {100 * free / size:.1f} % free",),
+            look=(shell_command("du", "-xh", "-d2", directory) + " | sort -h | tail",),
             severity="fail" if is_full else "warn",
             explains=BROKEN_WITHOUT_DISK if is_full else (),
         )
@@ -276,7 +276,7 @@ def _with_space_users(finding: Finding, facts: Facts, space: FileSystem) -> Find
                 "the fix empties that log; it grows again until the container is recreated, "
                 "with a limit such as --log-opt max-size=10m",
             ),
-            fix=(loses_data(f"truncate --no-create --size 0 {shlex.quote(log['path'])}"),),
+            fix=(loses_data(shell_command("truncate", "--no-create", "--size", "0", log["path"])),),
             explains=(*finding.explains, "eng.log"),
         )
     # A bundle of an earlier release does not say on which disk a log is.
@@ -318,8 +318,8 @@ def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
 def _truncate_command(file: DeletedFile) -> Fix:
     """Return the command that truncates a deleted log. Another kind of file may still be needed."""
     # By the time this is typed, the descriptor may refer to another file.
-    same_file = f"{shlex.quote(file['descriptor'])} -maxdepth 0 -links 0 -inum {int(file['inode'])}"
-    return loses_data(f"find -L {same_file} -exec truncate -s 0 {{}} +")
+    same_file = (file["descriptor"], "-maxdepth", 0, "-links", 0, "-inum", int(file["inode"]))
+    return loses_data(shell_command("find", "-L", *same_file) + " -exec truncate -s 0 {} +")
 
 
 def _check_image_disk(facts: Facts) -> Iterator[Finding]:
@@ -333,11 +333,12 @@ def _check_image_disk(facts: Facts) -> Iterator[Finding]:
     restart = "systemctl restart containerd.service docker.service"
     for mount in facts[DISKS].get("not_mounted", ()):
         mount_point = mount["place"]
+        command = shell_command("systemctl", "start", mount_point)
         yield failure(
             cause="the disk with images and containers is not mounted: "
             f"{mount['disk']} at {mount_point}",
-            evidence=(f"systemctl status {shlex.quote(mount_point)}",),
-            fix=(restarts_engine(f"systemctl start {shlex.quote(mount_point)} && {restart}"),),
+            evidence=(shell_command("systemctl", "status", mount_point),),
+            fix=(restarts_engine(f"{command} && {restart}"),),
             explains=("ag.status", "eng.*", "swarm.containers"),
         )
 
@@ -352,11 +353,11 @@ def _check_inodes(facts: Facts) -> Iterator[Finding]:
             continue
         is_full = free_share < 0.01
         left = f"{space['free_files']} of {space['files']} are left"
-        percent, quoted = f"{100 * free_share:.1f} % free", shlex.quote(directory)
+        percent, df = f"{100 * free_share:.1f} % free", shell_command("df", "-i", directory)
         yield Finding(
             cause=f"the disk of {directory} can hold no more files: {left}",
-            evidence=(f"df -i {quoted}: {percent}, and space is not the problem",),
-            look=(f"du -x --inodes -d3 {quoted} | sort -n | tail",),
+            evidence=(f"{df}: {percent}, and space is not the problem",),
+            look=(shell_command("du", "-x", "--inodes", "-d3", directory) + " | sort -n | tail",),
             severity="fail" if is_full else "warn",
             explains=BROKEN_WITHOUT_DISK if is_full else (),
         )

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, TypedDict
 
 from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import HOST_NAME, IDENTITY, Context, FactSource
 from nodeagent.diagnose.host.kernel import KERNEL
@@ -157,16 +157,14 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the host name {hostname!r} cannot name a node in a cluster",
             evidence=(f"hostname: {hostname}",),
-            fix=(
-                safe(f"hostnamectl set-hostname {shlex.quote(node_name) if node_name else 'NAME'}"),
-            ),
+            fix=(safe(shell_command("hostnamectl", "set-hostname", node_name or "NAME")),),
             explains=("ag.*", "consul.nodename"),
         )
     elif node_name and name != node_name:
         yield failure(
             cause=f"the host name was changed: it is {name}, and {node_name} in the cluster",
             evidence=(f"hostname: {hostname}", f"{paths.IDENTITY}: {node_name}"),
-            fix=(safe(f"hostnamectl set-hostname {shlex.quote(node_name)}"),),
+            fix=(safe(shell_command("hostnamectl", "set-hostname", node_name)),),
             explains=("ag.*", "consul.config", "consul.nodename"),
         )
     elif next_name not in ("", "localhost", name):
@@ -174,7 +172,7 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
             cause=f"the host name is {name} now, and {next_name} in /etc/hostname for the "
             "next boot",
             evidence=(f"/etc/hostname: {next_name}",),
-            fix=(safe(f"hostnamectl set-hostname {shlex.quote(name)}"),),
+            fix=(safe(shell_command("hostnamectl", "set-hostname", name)),),
         )
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from typing import TypedDict
 
 from nodeagent.agent.steps import kernel
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.steps import find_step, step_findings
 from nodeagent.machine.linux.proc import parse_mount_table
@@ -124,8 +124,8 @@ def _check_kernel_modules(facts: Facts) -> Iterator[Finding]:
             cause=f"the kernel module {refused[0]} may not be loaded: {path} has `{line}`",
             evidence=(f"/proc/modules: no {refused[0]}",),
             fix=(
-                safe(f"sudoedit {shlex.quote(path)}", comment="remove that line"),
-                safe(f"modprobe {refused[0]}"),
+                safe(shell_command("sudoedit", path), comment="remove that line"),
+                safe(shell_command("modprobe", refused[0])),
             ),
             explains=explains,
         )

@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import TypedDict
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import format_size
 from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
@@ -132,7 +133,7 @@ def _oom_kill_finding(facts: Facts, kill: OomKill, now: float) -> Finding | None
     return replace(
         finding,
         severity="fail",
-        fix=(safe(f"systemctl start {unit}"),),
+        fix=(safe(shell_command("systemctl", "start", unit)),),
         explains=("unit.*", *BROKEN_WITHOUT_CLUSTER, "eng.*"),
     )
 

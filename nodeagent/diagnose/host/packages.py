@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypedDict
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 from nodeagent.shared.fixes import restarts
@@ -79,7 +80,7 @@ def _check_packages(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{files[0]} is not there: it belongs to the package {package}",
             evidence=tuple(f"missing: {path}" for path in files[:5]),
-            fix=(restarts(f"apt-get install --reinstall {package}"),),
+            fix=(restarts(shell_command("apt-get", "install", "--reinstall", package)),),
             explains=BROKEN_WITHOUT_PROGRAM,
             is_persistent=True,
         )

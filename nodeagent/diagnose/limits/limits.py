@@ -14,10 +14,10 @@ import contextlib
 import posixpath
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields, replace
-from shlex import quote
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import format_size
 from nodeagent.core.redaction import safe_line
@@ -460,7 +460,8 @@ def _advise(usage: Usage) -> Advice:
 def _set_sysctl(assignment: str) -> Fix:
     """The file's name sorts after those of packages and of the owner, so its value is the last."""
     file = f"/etc/sysctl.d/zz-{assignment.partition('=')[0]}.conf"
-    return safe(f"sysctl -w {quote(assignment)} && echo {quote(assignment)} >{file}")
+    now, persist = shell_command("sysctl", "-w", assignment), shell_command("echo", assignment)
+    return safe(f"{now} && {persist} >{file}")
 
 
 def _sysctl_commands(kind: str, setting: str, value: int) -> Fixes:
@@ -472,20 +473,23 @@ def _sysctl_commands(kind: str, setting: str, value: int) -> Fixes:
 
 def _unit_commands(usage: Usage, value: int) -> Fixes:
     """Use a drop-in: the owner's override.conf would win over a persistent `set-property`."""
-    unit = quote(usage.unit)
+    unit = usage.unit
     setting = LIMITS[usage.kind].setting
     text = str(value)
-    now = f"systemctl set-property --runtime {unit} {setting}={value}"
+    now = shell_command("systemctl", "set-property", "--runtime", unit, f"{setting}={value}")
     if usage.kind == "open-files":
         text = _soft_and_hard(usage, value)
-        main_pid = f'"$(systemctl show --value -p MainPID {unit})"'
-        now = f"prlimit --pid {main_pid} --nofile={text}"
+        main_pid = shell_command("systemctl", "show", "--value", "-p", "MainPID", unit)
+        now = f'prlimit --pid "$({main_pid})" --nofile={text}'
     section = "Slice" if usage.unit.endswith(".slice") else "Service"
-    directory = quote(f"/etc/systemd/system/{usage.unit}.d")
-    write = f"printf '[{section}]\\n{setting}={text}\\n' >{directory}/zz-{setting}.conf"
-    persist = f"mkdir -p {directory} && {write} && systemctl daemon-reload"
+    directory = f"/etc/systemd/system/{unit}.d"
+    write = shell_command("printf", rf"[{section}]\n{setting}={text}\n")
+    file = shell_command(f"{directory}/zz-{setting}.conf")
+    mkdir = shell_command("mkdir", "-p", directory)
+    persist = f"{mkdir} && {write} >{file} && systemctl daemon-reload"
     if usage.is_down:
-        return (safe(persist), safe(f"systemctl reset-failed {unit} && systemctl start {unit}"))
+        start = (shell_command("systemctl", each, unit) for each in ("reset-failed", "start"))
+        return (safe(persist), safe(" && ".join(start)))
     return (safe(now), safe(persist))
 
 
@@ -493,18 +497,20 @@ def _soft_and_hard(usage: Usage, value: int) -> str:
     return f"{value}:{max(value, usage.hard_limit)}"
 
 
-def _update_service(usage: Usage, options: str) -> Advice:
-    command = f"docker service update --detach {options} {quote(usage.service)}"
+def _update_service(usage: Usage, *options: str | int) -> Advice:
+    command = shell_command("docker", "service", "update", "--detach", *options, usage.service)
     update = restarts(command, place=A_SERVER, updates_service=True)
     return Advice((update,), ("the update replaces its tasks; change its stack file too, if any",))
 
 
 def _for_service(usage: Usage, value: int) -> Advice:
     if usage.kind == "open-files":
-        return _update_service(usage, f"--ulimit-add nofile={_soft_and_hard(usage, value)}")
+        return _update_service(usage, "--ulimit-add", f"nofile={_soft_and_hard(usage, value)}")
+    if usage.kind == "tasks" and usage.has_zombies:
+        return _update_service(usage, "--init")
     if usage.kind == "tasks":
-        return _update_service(usage, "--init" if usage.has_zombies else f"--limit-pids {value}")
-    return _update_service(usage, f"--limit-memory {value}")
+        return _update_service(usage, "--limit-pids", value)
+    return _update_service(usage, "--limit-memory", value)
 
 
 def _until_recreated(command: str, option: str) -> Advice:
@@ -514,34 +520,39 @@ def _until_recreated(command: str, option: str) -> Advice:
 
 
 def _for_container(usage: Usage, value: int) -> Advice:
-    name = quote(usage.container)
+    name = usage.container
     if usage.kind == "open-files":
         limits = _soft_and_hard(usage, value)
         # By the time this is typed, the pid may belong to another program.
-        is_same = f"grep -qs {quote(usage.container_id)} /proc/{int(usage.pid)}/cgroup"
+        is_same = shell_command("grep", "-qs", usage.container_id, f"/proc/{int(usage.pid)}/cgroup")
         command = f"{is_same} && prlimit --pid {int(usage.pid)} --nofile={limits}"
         return _until_recreated(command, f"--ulimit nofile={limits}")
     if usage.kind == "tasks":
         note = "nothing waits for its processes: create it again with --init"
-        command = f"docker update --pids-limit {value} {name}"
+        command = shell_command("docker", "update", "--pids-limit", value, name)
         return Advice((safe(command),), (note,) if usage.has_zombies else ())
     # The Engine refuses a memory limit above the limit for memory plus swap, by default twice it.
-    update = safe(f"docker update --memory {value} --memory-swap {2 * value} {name}")
-    return Advice((update, safe(f"docker start {name}")) if usage.is_down else (update,))
+    update = safe(
+        shell_command("docker", "update", "--memory", value, "--memory-swap", 2 * value, name)
+    )
+    return Advice(
+        (update, safe(shell_command("docker", "start", name))) if usage.is_down else (update,)
+    )
 
 
 def _container_pid(usage: Usage) -> str:
-    return f'"$(docker inspect -f {{{{.State.Pid}}}} {quote(usage.container)})"'
+    inspect = shell_command("docker", "inspect", "-f", "{{.State.Pid}}", usage.container)
+    return f'"$({inspect})"'
 
 
 def _for_ports(usage: Usage) -> Advice:
     first = min(usage.first_port, DEFAULT_FIRST_PORT)
     settings = (f"{LIMITS['ports'].setting}={first} {LAST_PORT}", PORT_REUSE)
     if usage.service:
-        return _update_service(usage, " ".join(f"--sysctl-add {quote(each)}" for each in settings))
+        return _update_service(usage, "--sysctl-add", settings[0], "--sysctl-add", settings[1])
     if usage.container:
-        assignments = " ".join(map(quote, settings))
-        command = f"nsenter --target {_container_pid(usage)} --net sysctl -w {assignments}"
+        sysctl = shell_command("sysctl", "-w", *settings)
+        command = f"nsenter --target {_container_pid(usage)} --net {sysctl}"
         return _until_recreated(command, "--sysctl for both")
     return Advice(tuple(map(_set_sysctl, settings)), look=("ss -tanp",))
 
@@ -551,27 +562,34 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     path = usage.host_path or usage.subject
     is_on_host = bool(usage.host_path) or not usage.container
     measure = "--inodes" if is_inodes else "-h"
-    look = (f"du -ax {measure} -d2 {quote(path)} | sort -h | tail",) if is_on_host else ()
+    du = shell_command("du", "-ax", measure, "-d2", path)
+    look = (f"{du} | sort -h | tail",) if is_on_host else ()
     if not usage.is_tmpfs:
         return Advice(notes=("delete what is not needed there, or enlarge that disk",), look=look)
     option = f"nr_inodes={value}" if is_inodes else f"size={value}"
     if is_on_host:
-        remount = f'mount -o remount,{option} "$(findmnt -fno TARGET -T {quote(path)})"'
+        mount_point = shell_command("findmnt", "-fno", "TARGET", "-T", path)
+        remount = f'mount -o remount,{option} "$({mount_point})"'
         note = f"that lasts until the next boot: to keep it, set {option} in /etc/fstab"
         return Advice((safe(remount),), (note,), look)
     if usage.service and not is_inodes:
         mount = f"type=tmpfs,target={path},tmpfs-size={value}"
-        return _update_service(usage, f"--mount-add {quote(mount)}")
-    remount = f"mount --namespace {_container_pid(usage)} -o remount,{option} {quote(path)}"
+        return _update_service(usage, "--mount-add", mount)
+    words = shell_command("-o", f"remount,{option}", path)
+    remount = f"mount --namespace {_container_pid(usage)} {words}"
     is_shm_size = path == "/dev/shm" and not is_inodes
-    run_option = f"--shm-size {value}" if is_shm_size else f"--tmpfs {path}:{option}"
+    run_option = (
+        f"--shm-size {value}" if is_shm_size else shell_command("--tmpfs", f"{path}:{option}")
+    )
     return _until_recreated(remount, run_option)
 
 
 def _for_networks(usage: Usage) -> Advice:
     if usage.kind == "addresses":
         note = "a network cannot grow: create it again with a larger --subnet that is free"
-        return Advice(notes=(note,), look=(f"docker network inspect {quote(usage.subject)}",))
+        return Advice(
+            notes=(note,), look=(shell_command("docker", "network", "inspect", usage.subject),)
+        )
     note = "remove networks that are not needed, or add to default-address-pools in engine.options"
     return Advice(notes=(note,), look=("docker network ls --filter dangling=true", "ip route"))
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network
 from typing import TypedDict, cast
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import IDENTITY, SPEC, Context, FactSource
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
@@ -186,9 +186,12 @@ def _bring_up_commands(interfaces: Sequence[str]) -> Fixes:
     perhaps the route over which the operator is logged in.
     """
     commands = []
-    for name in map(shlex.quote, interfaces):
-        commands.append(safe(f"ip link set {name} up"))
-        commands.append(safe(f"networkctl reconfigure {name}", comment=f"or ifup --force {name}"))
+    for name in interfaces:
+        commands.append(safe(shell_command("ip", "link", "set", name, "up")))
+        ifup = shell_command("ifup", "--force", name)
+        commands.append(
+            safe(shell_command("networkctl", "reconfigure", name), comment=f"or {ifup}")
+        )
     return tuple(commands)
 
 

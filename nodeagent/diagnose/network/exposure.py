@@ -6,7 +6,6 @@ New clusters have both settings (laptop/protection.py). This finds running clust
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TypedDict
@@ -66,7 +65,7 @@ def _set_and_push(facts: Facts, key: str, value: str) -> Fixes:
     """Return the advice to change a setting. By default, the directory has the cluster's name."""
     name = facts[SPEC].get("cluster", "")
     push = shell_command("nodeagent", "push", name)
-    file = shlex.quote(f"{name}/cluster.yaml")
+    file = shell_command(f"{name}/cluster.yaml")
     condition = {"open": " if a firewall protects them", "off": " if you accept that"}
     comment = f"set {key} to {value}{condition.get(value, '')}"
     return safe(f"${{EDITOR:-vi}} {file}", place=LAPTOP, comment=comment), safe(push, place=LAPTOP)

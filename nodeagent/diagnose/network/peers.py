@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import itertools
 import re
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypedDict, TypeVar
 
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import SPEC, Context, FactSource, retry_on_timeout
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT, query_consul
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
@@ -23,7 +23,7 @@ from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.machine.consul.responses import member_status
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
-from nodeagent.shared.fixes import safe
+from nodeagent.shared.fixes import node_place, safe, with_comment
 
 T = TypeVar("T")
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
@@ -219,7 +219,7 @@ def _cut_off_finding(facts: Facts) -> Finding | None:
             *_connection_evidence(asked, silent[:4]),
             "the provider's firewall has to let the cluster's machines reach each other",
         ),
-        look=(f"ip route get {shlex.quote(silent[0])}", "ip neighbour"),
+        look=(shell_command("ip", "route", "get", silent[0]), "ip neighbour"),
         severity="fail" if is_certain else "warn",
         confidence="likely",
         explains=BROKEN_WITHOUT_CLUSTER if is_certain else (),
@@ -271,7 +271,7 @@ def _unreachable_server_finding(facts: Facts) -> Finding | None:
         return warning(
             cause=f"the server {server} {problem}",
             evidence=_connection_evidence(peers["asked"], [server]),
-            look=(f"nodeagent diagnose  # on {shlex.quote(server)}",),
+            look=(with_comment("nodeagent diagnose", node_place(server)),),
             confidence="likely",
         )
     return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -10,6 +9,7 @@ from typing import TypedDict, cast
 
 from nodeagent.agent.steps import dns
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import MODE, SPEC, Context, FactSource
 from nodeagent.diagnose.consul.agent import CONSUL_INGRESS
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
@@ -90,7 +90,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
         holder = f"{listener['program']} (pid {listener['pid']}{unit})"
         yield failure(
             cause=f"{holder} has port {port} of {listener['address']}, which {programs[0]} needs",
-            evidence=(f"ss -ln{listener['protocol'][0]}p 'sport = {port}'",),
+            evidence=(shell_command("ss", f"-ln{listener['protocol'][0]}p", f"sport = {port}"),),
             fix=(_free_port_command(listener, programs),),
             explains=(*BROKEN_WITHOUT_CLUSTER, "unit.*", "eng.socket", "host.dns"),
         )
@@ -138,18 +138,20 @@ def _free_port_command(listener: PortListener, programs: Programs) -> Fix:
     running without the port, so it is restarted once the port is free.
     """
     if listener["program"] == "docker-proxy":
-        published = shlex.quote(f"publish={listener['port']}/{listener['protocol'][:3]}")
-        stop = f"docker ps -q --filter {published} | xargs -r docker stop"
+        published = f"publish={listener['port']}/{listener['protocol'][:3]}"
+        stop = (
+            shell_command("docker", "ps", "-q", "--filter", published) + " | xargs -r docker stop"
+        )
         return stops(stop, comment="if nobody needs it")
     # By the time this is typed, the pid may belong to another program.
-    program = shlex.quote(listener["program"])
-    pid = listener["pid"]
-    stop = f"grep -qxF {program} /proc/{pid}/comm && kill {pid}"
+    program, pid = listener["program"], listener["pid"]
+    is_same = shell_command("grep", "-qxF", program, f"/proc/{pid}/comm")
+    stop = f"{is_same} && {shell_command('kill', pid)}"
     if listener["unit"]:
         # A transient or generated unit cannot be disabled, but is stopped anyway.
-        unit = shlex.quote(listener["unit"])
-        stop = f"systemctl disable {unit}; systemctl stop {unit}"
-    fix = stops(stop, comment=f"if nobody needs {program}")
+        unit = listener["unit"]
+        stop = "; ".join(shell_command("systemctl", each, unit) for each in ("disable", "stop"))
+    fix = stops(stop, comment=f"if nobody needs {shell_command(program)}")
     if programs[0] != "dockerd":
         return fix
     command = f"{stop} && systemctl restart {paths.ENGINE_UNIT}"
@@ -177,11 +179,12 @@ def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
         else:
             continue
         # Close only the public address: clients on a private one may need the port.
-        destination = f"-d {reached_at} " if reached_at in public_addresses else ""
+        destination = ["-d", reached_at] if reached_at in public_addresses else []
+        rule = ["-i", "lo", *destination, "-p", "tcp", "--dport", str(port), "-j", "DROP"]
         yield warning(
             cause=f"port {port} of {program or '?'} is open to everybody at {reached_at}",
             evidence=(f"ss -lntp 'sport = {port}': {address}",),
-            fix=(stops(f"iptables -I INPUT ! -i lo {destination}-p tcp --dport {port} -j DROP"),),
+            fix=(stops(f"iptables -I INPUT ! {shell_command(*rule)}"),),
         )
         return
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import CommandFailed
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource
@@ -262,7 +262,11 @@ def _is_any_in(addresses: Sequence[str], subnet: str) -> bool:
 def _overlap_finding(cause: str, name: str) -> Finding:
     return warning(
         cause=cause,
-        evidence=("ip route", f"docker network inspect {shlex.quote(name)}", USE_OTHER_SUBNET),
+        evidence=(
+            "ip route",
+            shell_command("docker", "network", "inspect", name),
+            USE_OTHER_SUBNET,
+        ),
     )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator
 
@@ -119,19 +118,22 @@ def _fix(trouble: Trouble) -> Fixes:
     host = trouble["host"].removeprefix("tasks.")
     attachment = network if host == peer else f"name={network},alias={host}"
     return (
-        safe(f"docker network create --driver overlay {shlex.quote(network)}", place=A_SERVER),
+        safe(
+            shell_command("docker", "network", "create", "--driver", "overlay", network),
+            place=A_SERVER,
+        ),
         update(peer, "--network-add", attachment),
         update(client, "--network-add", network),
     )
 
 
 def _look(trouble: Trouble) -> tuple[str, ...]:
-    name = shlex.quote(trouble["client"])
+    name = trouble["client"]
     if trouble["is_service"] and trouble["kind"] == "refused":
-        return (on_server(f"nodeagent diagnose {name}"),)  # it asks the peer's node
+        return (on_server(shell_command("nodeagent", "diagnose", name)),)  # it asks the peer's node
     if trouble["is_service"]:
-        return (on_server(f"docker service logs --tail 20 {name}"),)
-    return (f"docker logs --tail 20 {name}",)
+        return (on_server(shell_command("docker", "service", "logs", "--tail", "20", name)),)
+    return (shell_command("docker", "logs", "--tail", "20", name),)
 
 
 # -- Facts

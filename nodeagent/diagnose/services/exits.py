@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 import re
-import shlex
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.records import excerpt, printable
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.engine.facts import innermost_error
 from nodeagent.diagnose.limits.limits import RAISE_FACTOR
@@ -178,12 +178,14 @@ def _explain_trouble(task: TaskContext, code: int, trouble: LogTrouble) -> Expla
     if trouble.kind == "program-wrong-format":
         processor = task.node_description.platform.architecture or "?"
         evidence.append(printable(f"the node's architecture is {processor}"))
-        look.append(f"docker image inspect -f '{{{{.Architecture}}}}' {shlex.quote(task.image)}")
+        look.append(
+            shell_command("docker", "image", "inspect", "-f", "{{.Architecture}}", task.image)
+        )
     if trouble.kind in ("log-permission-denied", "log-read-only", "log-file-missing"):
         mount = mount_with(task, trouble.subject)
         evidence.extend(_access_evidence(task, trouble, mount))
         if mount and mount.kind == "bind" and not task.report.sources:
-            look.append(f"ls -ldn -- {shlex.quote(printable(mount.source))}")
+            look.append(shell_command("ls", "-ldn", "--", mount.source))
     is_updating = task.service.update_state in ("updating", "paused")
     return task.explanation(
         trouble.kind,
@@ -216,12 +218,25 @@ def _memory_limit_mib(task: TaskContext) -> int:
 
 
 def _logs_command(task: TaskContext) -> str:
-    newest_ended = f"docker ps -q -n 1 -f status=exited -f {task.container_filter}"
+    newest_ended = shell_command(
+        "docker", "ps", "-q", "-n", "1", "-f", "status=exited", "-f", task.container_filter
+    )
     return f"{newest_ended} | xargs -r docker logs --tail 200"
 
 
 def _kill_events_command(task: TaskContext) -> str:
-    return f"docker events --since 1h --until 0s -f event=kill -f {task.container_filter}"
+    return shell_command(
+        "docker",
+        "events",
+        "--since",
+        "1h",
+        "--until",
+        "0s",
+        "-f",
+        "event=kill",
+        "-f",
+        task.container_filter,
+    )
 
 
 # -- Health checks
@@ -381,7 +396,7 @@ def _sockets_evidence(task: TaskContext) -> str:
 
 
 def _without_output(task: TaskContext) -> Explanation:
-    containers = f"docker ps -aq -f {task.container_filter}"
+    containers = shell_command("docker", "ps", "-aq", "-f", task.container_filter)
     return task.explanation(
         "health-check-failed",
         f"its health check fails on {task.node}, so the Swarm stops it",

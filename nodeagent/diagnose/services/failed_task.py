@@ -7,11 +7,11 @@ container. mounts.py recognises those of its mounts, and exits.py explains a pro
 from __future__ import annotations
 
 import re
-import shlex
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.records import PortHolder, excerpt, printable
 from nodeagent.core import error_texts, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.engine.facts import innermost_error
 from nodeagent.diagnose.services.exits import (
     explain_exit,
@@ -529,7 +529,7 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
     else:
         kind = "pull-login-wanted"
         reason = f"it has no login that {registry} accepts: none was passed, or it has expired"
-    login = "docker login" if registry == DOCKER_HUB else f"docker login {shlex.quote(registry)}"
+    login = "docker login" if registry == DOCKER_HUB else shell_command("docker", "login", registry)
     # A new login replaces only tasks that do not run (swarmkit orchestrator/task.go, IsTaskDirty).
     commands = (
         safe(login, place=A_SERVER),
@@ -762,7 +762,9 @@ def _with_overlapping_network(task: TaskContext, found: Explanation) -> Explanat
                     f"its network {name} ({other.overlaps}) overlaps the network {other.name} "
                     f"({other.subnet}) on {task.node}"
                 )
-                look = on_node(task.node, f"docker network inspect -- {shlex.quote(other.name)}")
+                look = on_node(
+                    task.node, shell_command("docker", "network", "inspect", "--", other.name)
+                )
                 return replace(found, cause=cause, look=(look,))
     return found
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import field
 from typing import Literal
@@ -75,9 +74,11 @@ def update_command(service: str, *flags: str) -> Fix:
 
 def rollback_command(service: str) -> Fix:
     """Return a command that rolls back only once: a second rollback would undo the first."""
-    name = shlex.quote(service)
-    status = f"docker service inspect --format '{{{{json .UpdateStatus}}}}' {name}"
-    command = f"{status} | grep -q rollback_ || docker service rollback --detach {name}"
+    status = shell_command(
+        "docker", "service", "inspect", "--format", "{{json .UpdateStatus}}", service
+    )
+    rollback = shell_command("docker", "service", "rollback", "--detach", service)
+    command = f"{status} | grep -q rollback_ || {rollback}"
     return restarts(command, place=A_SERVER, updates_service=True)
 
 

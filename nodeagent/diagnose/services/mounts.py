@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import posixpath
 import re
-import shlex
 import stat
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -20,6 +19,7 @@ from nodeagent.agent.features.service_failures.records import (
     printable,
 )
 from nodeagent.core import error_texts
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.services.failures import Explanation
 from nodeagent.diagnose.services.logs import trouble_in_log
 from nodeagent.diagnose.services.task_context import DIAGNOSE, KnownError, TaskContext
@@ -253,7 +253,7 @@ def _missing_source(task: TaskContext, source: str) -> Explanation:
         "the Swarm neither creates nor copies it: if the data is on another node, add a constraint "
         "for that node; if it is on your computer or an unmounted disk, copy it or mount the disk",
         "only if the service should start without data, create an empty directory on the node "
-        f"where it should run: mkdir -p {shlex.quote(source)}",
+        f"where it should run: {shell_command('mkdir', '-p', source)}",
     )
 
 
@@ -463,17 +463,20 @@ def explain_outdated_volume(task: TaskContext) -> Explanation | None:
     remedy = None
     advice = "removing the volume may lose data: give the service's volume a new name instead"
     if volume.local.has_device and volume.wanted.get("device"):
-        name = shlex.quote(volume.local.name)
-        ended = f"-f volume={name} -f {task.container_filter} -f status=created -f status=exited"
+        name = volume.local.name
+        users = shell_command(
+            "docker", "ps", "-aq", "-f", f"volume={name}", "-f", task.container_filter
+        )
+        ended = f"{users} -f status=created -f status=exited"
         # On any other node, a volume of this name may have data of its own.
-        inspect = f"docker volume inspect -f '{{{{json .Options}}}}' {name}"
+        inspect = shell_command("docker", "volume", "inspect", "-f", "{{json .Options}}", name)
         has_device = f"{inspect} | grep -q '\"device\":'"
-        is_here = f"[ \"$(docker info -f '{{{{.Name}}}}')\" = {shlex.quote(task.node)} ]"
+        is_here = f"[ \"$(docker info -f '{{{{.Name}}}}')\" = {shell_command(task.node)} ]"
         # The Swarm may create the next container between the two commands.
         remove = (
             f"{is_here} && {has_device} && "
-            f"for attempt in 1 2 3 4 5; do docker ps -aq {ended} | xargs -r docker rm; "
-            f"docker volume rm -f {name} && break; done"
+            f"for attempt in 1 2 3 4 5; do {ended} | xargs -r docker rm; "
+            f"{shell_command('docker', 'volume', 'rm', '-f', name)} && break; done"
         )
         remedy = task.repair_node(loses_data(remove))
         advice = "the volume only refers to its device or share, so removing it loses no data"

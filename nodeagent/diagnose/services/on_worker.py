@@ -7,11 +7,11 @@ taken from its container and from the Engine's journal.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.records import ListedFailure, TaskReport
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.failures import (
@@ -59,7 +59,7 @@ def explain_listed(listed: ListedFailure, own: OwnTask | None) -> ServiceFailure
         nodes=reason.nodes,
         evidence=(*evidence, advice),
         fix=(rollback_command(listed.service),) if listed.is_mended_by_rollback else (),
-        look=(on_server(f"nodeagent diagnose {shlex.quote(listed.service)}"),),
+        look=(on_server(shell_command("nodeagent", "diagnose", listed.service)),),
         waits_for=reason.waits_for,
     )
     return ServiceFailure(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from string import Template
 from typing import Any
 
 from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.facts import innermost_error
@@ -85,7 +85,7 @@ class TaskContext:
     @property
     def container_filter(self) -> str:
         """The filter for `docker ps` and `docker events` that selects the service's containers."""
-        return shlex.quote(f"label=com.docker.swarm.service.name={self.service_name}")
+        return f"label=com.docker.swarm.service.name={self.service_name}"
 
     def explanation(
         self,
@@ -124,7 +124,7 @@ class TaskContext:
             for name, text in match.groupdict("").items():
                 values[name] = excerpt(text)
             cause = Template(known.cause).safe_substitute(values)
-            quoted = {name: shlex.quote(text) for name, text in values.items()}
+            quoted = {name: shell_command(text) for name, text in values.items()}
             return self.explanation(
                 known.kind,
                 cause,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -26,6 +25,7 @@ from nodeagent.agent.features.service_failures.records import (
     parse_legacy_record,
 )
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import safe_line
@@ -137,7 +137,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
         symptom = f"runs {count} tasks" if count else "does not run on this node"
         yield failure(
             cause=f"service {name} {symptom}: {safe_line(missing['error'])}",
-            look=(on_server(f"docker service inspect --pretty {shlex.quote(name)}"),),
+            look=(on_server(shell_command("docker", "service", "inspect", "--pretty", name)),),
             service=name,
             is_transient=missing.get("is_new", False),
             explains=("use.ports",),

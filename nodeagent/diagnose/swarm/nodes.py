@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from typing import TypedDict
 
@@ -95,7 +94,7 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
         is_drained_or_paused = node["id"] == own_id and node["availability"] != "active"
         held_for = node.get("held_for", "")
         if is_drained_or_paused and not is_being_updated and held_for in ("", MANUAL, LEAVE):
-            command = f"docker node update --availability active {shlex.quote(own_id)}"
+            command = shell_command("docker", "node", "update", "--availability", "active", own_id)
             if held_for:
                 command = "nodeagent drain --back"
             # Docker's manual recommends draining managers; a drain of ours is meant to end.

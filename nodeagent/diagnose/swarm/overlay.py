@@ -13,7 +13,6 @@ The check swarm.names is also here. It finds tasks that are missing from an over
 from __future__ import annotations
 
 import json
-import shlex
 import urllib.parse
 from collections.abc import Iterator
 from dataclasses import replace
@@ -22,6 +21,7 @@ from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
@@ -365,7 +365,8 @@ def _check_service_names(facts: Facts) -> Iterator[Finding]:
             for description in sorted(descriptions)[:5]
         ),
         fix=tuple(
-            restarts(f"docker service update --force {shlex.quote(name)}") for name in services
+            restarts(shell_command("docker", "service", "update", "--force", name))
+            for name in services
         ),
     )
 

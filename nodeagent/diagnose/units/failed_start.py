@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import fnmatch
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import PurePath
 
 from nodeagent.agent.converge.units import unmask_command
 from nodeagent.agent.features.service_failures.records import excerpt
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.collect import UNITS, UnitProperties
 from nodeagent.diagnose.judge import PROGRESS
@@ -140,9 +140,9 @@ def _required_unit_reason(
     facts: Facts, unit: InspectedUnit, other: InspectedUnit, kind: str, path: Sequence[str]
 ) -> Finding | None:
     """Return how `other`, which is down, stops `unit`, to follow "which"; None if it does not."""
-    name = shlex.quote(other.name)
+    name = other.name
     load = other.get("LoadState")
-    start = (safe(f"systemctl start {name}"),) if kind == "Requisite" else ()
+    start = (safe(shell_command("systemctl", "start", name)),) if kind == "Requisite" else ()
     if load == "masked":
         unmask = safe(unmask_command(name, other.get("UnitFileState")))
         return Finding(cause="is masked", fix=(unmask, *start), is_persistent=True)
@@ -165,7 +165,11 @@ def _required_unit_reason(
         reason = exit_reason_of(other)
     if reason is None:
         return Finding(cause="is stopped", fix=start) if start else None
-    fix = (*reason.fix, safe(f"systemctl reset-failed {name}"), *start) if reason.fix else ()
+    fix = (
+        (*reason.fix, safe(shell_command("systemctl", "reset-failed", name)), *start)
+        if reason.fix
+        else ()
+    )
     evidence = reason.evidence
     if other.get("SourcePath"):
         source = f"{other.get('SourcePath')}: {other.get('What')} {other.get('Where')}"
@@ -231,7 +235,7 @@ def _conflict_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
         )
         if own and is_owners(own):
             return replace(reason, look=(_show_files_command(unit),), is_persistent=True)
-        return replace(reason, fix=(stops(f"systemctl stop {shlex.quote(name)}"),))
+        return replace(reason, fix=(stops(shell_command("systemctl", "stop", name)),))
     return None
 
 
@@ -257,7 +261,7 @@ def waiting_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
     return Finding(
         cause=f"it waits for {names}, which {state}",
         evidence=tuple(evidence),
-        look=(f"systemctl status {shlex.quote(last.name)}",),
+        look=(shell_command("systemctl", "status", last.name),),
     )
 
 
@@ -294,7 +298,7 @@ _CRASH = re.compile("|".join(dockerd.CRASH_PATTERNS))
 
 
 def _show_files_command(unit: InspectedUnit) -> str:
-    return f"systemctl cat {shlex.quote(unit.name)}"
+    return shell_command("systemctl", "cat", unit.name)
 
 
 def _load_reason(unit: InspectedUnit) -> Finding:
@@ -328,7 +332,7 @@ def _condition_reason(unit: InspectedUnit, kind: str) -> Finding | None:
         return Finding(
             cause=f"{text}: nothing is mounted for {describe(mount_points[0])}",
             evidence=(as_evidence(mount_points[0]),),
-            fix=(safe(f"mount {shlex.quote(mount_points[0]['value'])}"),),
+            fix=(safe(shell_command("mount", mount_points[0]["value"])),),
         )
     return _blame(unit, text, settings, () if named else unit.unmet)
 
@@ -384,14 +388,14 @@ def exit_reason_of(unit: InspectedUnit) -> Finding:
     evidence = [f"journalctl -u {unit.name}: {line if text != line else 'its last line'}"]
     if not line:
         text = f"result {unit.get('Result')}, exit status {unit.get('ExecMainStatus') or 0}"
-        evidence = [f"systemctl show {unit.name}"]
+        evidence = [shell_command("systemctl", "show", unit.name)]
     command = list(filter(is_owners, in_force(unit.settings, "ExecStart")))
     settings = list(filter(is_owners, _with_value_in(unit, [line])))
     if has_refused_command:
         settings = settings or command
     evidence += [as_evidence(each) for each in command if each not in settings]
     reason = _blame(unit, text, settings, evidence)
-    look = f"journalctl -b -n 50 -u {shlex.quote(unit.name)}"
+    look = shell_command("journalctl", "-b", "-n", "50", "-u", unit.name)
     if has_refused_command and settings:
         return _with_correction(reason, settings)
     # A path in the error may be configured correctly, and be broken for another reason.
@@ -502,11 +506,11 @@ def _with_correction(reason: Finding, settings: Sequence[Setting]) -> Finding:
     [setting] = settings
     if is_owners(setting):
         edit = safe(
-            f"sudoedit {shlex.quote(setting['file'])}", comment=f"line {int(setting['line'])}"
+            shell_command("sudoedit", setting["file"]), comment=f"line {int(setting['line'])}"
         )
         return replace(reason, fix=(edit, safe("systemctl daemon-reload")), look=())
     if setting["name"] == "SocketGroup":  # the package's own, which somebody has removed
-        add_group = safe(f"groupadd --force --system {shlex.quote(setting['value'])}")
+        add_group = safe(shell_command("groupadd", "--force", "--system", setting["value"]))
         return replace(reason, fix=(add_group,), look=())
     return reason
 

@@ -7,12 +7,12 @@ configuration must not be among them, because they find the cause.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.units import unmask_command
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import CLOCK, MODE, SPEC, STATUS, UNITS, since_boot_s
 from nodeagent.diagnose.consul.facts import CONSUL_FILES, exit_reason
 from nodeagent.diagnose.engine.daemon import PING, socket_is_directory_finding
@@ -137,7 +137,7 @@ def _check_agent(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause="the agent is not enabled: nothing starts it at the next boot",
             evidence=(f"systemctl is-enabled {unit}: disabled",),
-            fix=(safe(f"systemctl enable {unit}"),),
+            fix=(safe(shell_command("systemctl", "enable", unit)),),
         )
     shutdown_drain_state = facts[UNITS].get(paths.SHUTDOWN_DRAIN_UNIT, {}).get("ActiveState")
     has_finished_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
@@ -146,7 +146,7 @@ def _check_agent(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"{paths.SHUTDOWN_DRAIN_UNIT} is not active: "
             "a shutdown would move no tasks first",
-            fix=(restarts(f"systemctl restart {unit}"),),
+            fix=(restarts(shell_command("systemctl", "restart", unit)),),
             look=(f"journalctl -b -u {paths.SHUTDOWN_DRAIN_UNIT}",),
         )
 
@@ -240,7 +240,7 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
             evidence=(state,),
             fix=(
                 safe(unmask_command(unit, properties.get("UnitFileState", ""))),
-                safe(f"systemctl start {unit}"),
+                safe(shell_command("systemctl", "start", unit)),
             ),
             is_persistent=True,
         )
@@ -267,7 +267,8 @@ def _seconds_since(facts: Facts, unit: InspectedUnit, event: str) -> float:
 
 
 def _start_again_command(unit: InspectedUnit) -> Fix:
-    return safe(f"systemctl reset-failed {unit.name}; systemctl start {unit.name}")
+    steps = (shell_command("systemctl", each, unit.name) for each in ("reset-failed", "start"))
+    return safe("; ".join(steps))
 
 
 def _state_evidence(unit: InspectedUnit) -> str:
@@ -331,13 +332,13 @@ def _running_unit_failure(facts: Facts, unit: InspectedUnit, name: str) -> Findi
         return failure(
             cause=f"{name} is stopped by a signal: it exists but does nothing",
             evidence=(f"{unit.name}: /proc/{pid}/stat: state T",),
-            fix=(safe(f"kill -CONT {int(pid)}"),),
+            fix=(safe(shell_command("kill", "-CONT", int(pid))),),
             is_persistent=True,
         )
     if unit.get("FreezerState") in ("frozen", "freezing"):
         return failure(
             cause=f"{unit.name} is frozen: it exists but does nothing",
-            fix=(safe(f"systemctl thaw {unit.name}"),),
+            fix=(safe(shell_command("systemctl", "thaw", unit.name)),),
             is_persistent=True,
         )
     is_starting = unit.get("ActiveState") == "activating"
@@ -346,7 +347,7 @@ def _running_unit_failure(facts: Facts, unit: InspectedUnit, name: str) -> Findi
         reason = Finding(
             cause=f"it waits for {describe(running[0])} to end",
             evidence=(as_evidence(running[0]),),
-            look=(f"systemctl status {unit.name}",),
+            look=(shell_command("systemctl", "status", unit.name),),
             is_persistent=True,
         )
         return _reason_finding(unit, f"{name} does not start", reason)
@@ -361,7 +362,7 @@ def _running_unit_failure(facts: Facts, unit: InspectedUnit, name: str) -> Findi
     finding = failure(
         cause=f"{name} keeps exiting: {restarts} restarts since boot",
         evidence=(f"systemctl show {unit.name}: NRestarts",),
-        look=(f"journalctl -b -n 50 -u {unit.name}",),
+        look=(shell_command("journalctl", "-b", "-n", "50", "-u", unit.name),),
     )
     if run_s < SHORT_RUN_S:
         if program_lines(unit.name, last_run(unit)):
@@ -402,7 +403,7 @@ def _exited_unit_finding(facts: Facts, unit: InspectedUnit, name: str) -> Findin
             cause=f"{name} {KILLED[unit.get('Result')]}",
             evidence=(_state_evidence(unit),),
             fix=(_start_again_command(unit),),
-            look=(f"journalctl -b -n 50 -u {unit.name}",),
+            look=(shell_command("journalctl", "-b", "-n", "50", "-u", unit.name),),
         )
     finding = finding or _program_finding(facts, unit, f"{name} does not run")
     if _is_beyond_the_agent(facts, unit):
@@ -426,7 +427,7 @@ def _stopped_finding(unit: InspectedUnit, name: str) -> Finding:
     return failure(
         cause=cause,
         evidence=(_state_evidence(unit),),
-        fix=(safe(f"systemctl {command} {unit.name}"),),
+        fix=(safe(shell_command("systemctl", command, unit.name)),),
     )
 
 
@@ -471,8 +472,8 @@ def remedy_commands(line: str, data_root: str, now: float = 0.0) -> Fixes:
     for pattern, fix in REMEDIES:
         match = re.search(pattern, line)
         if match:
-            values = {"engine": shlex.quote(data_root), "now": int(now)}
-            groups = [shlex.quote(group) for group in match.groups()]
+            values = {"engine": shell_command(data_root), "now": int(now)}
+            groups = [shell_command(group) for group in match.groups()]
             return (replace(fix, command=fix.command.format(*groups, **values)),)
     return ()
 

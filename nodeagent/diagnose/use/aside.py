@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from functools import partial
 from typing import TypedDict
@@ -115,7 +114,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
             make_finding = warning if container["did_run"] or container["service"] else note
             yield make_finding(
                 cause=f"container {name} was paused",
-                fix=(safe(f"docker unpause {shlex.quote(name)}"),),
+                fix=(safe(shell_command("docker", "unpause", name)),),
                 service=container["service"],
             )
         elif container["state"] == "stopped" and (
@@ -127,7 +126,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
             yield make_finding(
                 cause=f"container {name} was stopped by hand "
                 f"at {format_time(container['ended_at'])}",
-                fix=(safe(f"docker start {shlex.quote(name)}"),),
+                fix=(safe(shell_command("docker", "start", name)),),
                 is_transient=now - container["ended_at"] < JUST_EXITED_S,
             )
 
@@ -189,7 +188,7 @@ def _out_of_service_finding(facts: Facts, entry: OutOfService) -> Finding:
     if entry["kind"] == "service":
         return note(cause=f"service {name} was scaled to 0 at {since}, from {how}", service=name)
     service = name.removeprefix("node").removeprefix("service ")
-    which = f" -service={shlex.quote(service)}" if service else ""
+    which = [f"-service={service}"] if service else []
     return make_finding(
         cause=f"Consul leaves {name if service else 'this node'} out of its answers: "
         f"in maintenance since {since}",
@@ -197,7 +196,7 @@ def _out_of_service_finding(facts: Facts, entry: OutOfService) -> Finding:
             f"its reason: {shorten(how, MAX_ERROR_LENGTH)}",
             *((IF_INTENDED,) if entry["is_new"] else ()),
         ),
-        fix=(safe(f"nodeagent consul maint -disable{which}"),),
+        fix=(safe(shell_command("nodeagent", "consul", "maint", "-disable", *which)),),
         explains=("consul.dns", "consul.services", "use.names"),
     )
 

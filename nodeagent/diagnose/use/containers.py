@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 
 from nodeagent.agent.steps.dns import ADDRESS
-from nodeagent.core.control_characters import sanitize
+from nodeagent.core.control_characters import sanitize, shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact, safe_line
@@ -205,17 +204,17 @@ def _container_problem(container: ContainerFacts) -> str:
 def _container_fix(container: ContainerFacts) -> Fixes:
     """Return the command that gets a container running, if there is one."""
     if container["is_frozen"]:
-        return (safe(f"kill -CONT {int(container['pid'])}"),)
+        return (safe(shell_command("kill", "-CONT", int(container["pid"]))),)
     if container["state"] in ("running", "restarting"):
         return ()
-    return (safe(f"docker start {shlex.quote(container['name'])}"),)
+    return (safe(shell_command("docker", "start", container["name"])),)
 
 
 def _container_look(container: ContainerFacts) -> tuple[str, ...]:
     """Return the command that shows a container's log, if its program may have logged the cause."""
     if container["is_frozen"] or container["error"]:
         return ()
-    return (f"docker logs --tail 20 {shlex.quote(container['name'])}",)
+    return (shell_command("docker", "logs", "--tail", "20", container["name"]),)
 
 
 def _port_conflict_evidence(container: ContainerFacts) -> tuple[str, ...]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import capture
 from nodeagent.diagnose.baseline.baseline import (
@@ -125,17 +125,17 @@ def _check_disks(facts: Facts) -> Iterator[Finding]:
         mount_point = name.removeprefix("mount ")
         if mount_point != name:
             cause = f"the disk at {mount_point} is not mounted any more"
-            evidence = f"findmnt {shlex.quote(mount_point)}: {error}"
+            evidence = f"{shell_command('findmnt', mount_point)}: {error}"
             yield failure(cause=cause, evidence=(evidence, IF_INTENDED))
         else:
-            path = shlex.quote(name.partition(" as ")[0].split(" ")[-1])
+            du = shell_command("du", "-xh", "-d2", name.partition(" as ")[0].split(" ")[-1])
             is_of_user = " as user " in name
             yield Finding(
                 cause=f"cannot {name}: {error}",
                 evidence=(IF_INTENDED,) if is_of_user else (),
                 severity="warn" if is_of_user else "fail",
                 keywords="/etc/group" if name.startswith("use ") else "",
-                look=(f"du -xh -d2 {path} | sort -h | tail",) if "No space" in error else (),
+                look=(f"{du} | sort -h | tail",) if "No space" in error else (),
                 explains=("use.start", "use.ports", "use.packages"),
             )
     yield from mount_findings(facts)

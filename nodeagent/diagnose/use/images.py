@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.engine.facts import (
@@ -143,7 +143,7 @@ def _check_layers(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             cause=f"{subject} damaged on this node's disk: files of a layer are missing",
             evidence=(f"{damage['missing'][0]['path']} is missing", *errors[-1:]),
-            look=(f"docker ps -a --filter ancestor={shlex.quote(images[0]['id'])}",),
+            look=(shell_command("docker", "ps", "-a", "--filter", f"ancestor={images[0]['id']}"),),
             severity="fail" if errors else "warn",
         )
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
 from nodeagent.agent.features.service_failures.answers import LISTENERS_SOURCE
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
@@ -189,7 +189,7 @@ def _dead_port_finding(port: DeadPort) -> Finding:
     owner = f"service {service}" if service else f"container {port['container']}"
     published = f"port {port['published'][0]}" if port["published"][0] else "a published port"
     subject = f"{published} of {owner} leads to its port {target}/{port['protocol']}"
-    look = (f"docker logs --tail 20 {shlex.quote(port['container'])}",)
+    look = (shell_command("docker", "logs", "--tail", "20", port["container"]),)
     if port["loopback"]:
         return failure(
             cause=f"{subject}, where the program listens only on {port['loopback']}",

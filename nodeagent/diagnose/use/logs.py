@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.baseline import (
     MAX_PROBES,
@@ -186,7 +186,7 @@ def _stalled_finding(log: StalledLog) -> Finding:
     return Finding(
         cause=f"{log['title']} {state} on its output, because {taker} does not take its log",
         evidence=tuple(evidence),
-        fix=(restarts(f"systemctl restart {shlex.quote(unit)}"),) if unit else (),
+        fix=(restarts(shell_command("systemctl", "restart", unit)),) if unit else (),
         service=log["service"],
         severity="fail" if is_blocked else "warn",
         keywords=log["address"],

@@ -10,12 +10,12 @@ import contextlib
 import glob
 import posixpath
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import PurePosixPath
 from typing import TypedDict
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import CLOCK, Context, FactSource
 from nodeagent.diagnose.engine.data_root import container_title, data_root, running_containers
@@ -105,7 +105,7 @@ def _stale_finding(facts: Facts, mounts: Sequence[StaleMount]) -> Finding:
         cause=f"{first['title']} {_STALE_CAUSES[first['kind']].format_map(first)}",
         evidence=tuple(dict.fromkeys(evidence)),
         fix=_stale_fix(mounts, int(facts[CLOCK]["now"])) if "pid" in first else (),
-        look=(f"findmnt --target {shlex.quote(first['source'])}",) if is_other_disk else (),
+        look=(shell_command("findmnt", "--target", first["source"]),) if is_other_disk else (),
         service=first["service"],
         severity="fail" if is_other_disk else "warn",
         keywords=" ".join(mount["source"] for mount in mounts),
@@ -124,7 +124,9 @@ def _stale_fix(mounts: Sequence[StaleMount], now: int) -> Fixes:
         return tuple(map(safe, saves))
     if first["service"]:
         return (*map(safe, saves), update_command(first["service"], "--force"))
-    return (restarts(" && ".join([*saves, f"docker restart {shlex.quote(first['container'])}"])),)
+    return (
+        restarts(" && ".join([*saves, shell_command("docker", "restart", first["container"])])),
+    )
 
 
 def _save_command(mount: StaleMount, now: int) -> str:
@@ -134,10 +136,11 @@ def _save_command(mount: StaleMount, now: int) -> str:
     """
     process = f"/proc/{int(mount['pid'])}"
     name = f"{mount['container']}{mount['target'].replace('/', '-')}"
-    directory = shlex.quote(f"{BACKUPS}/{name}.{now}")
-    is_same = f"grep -q {shlex.quote(mount['container_id'])} {process}/cgroup"
-    files = shlex.quote(f"{process}/root{mount['target']}")
-    return f"{is_same} && mkdir -m 700 {directory} && cp -a {files} {directory}"
+    directory = f"{BACKUPS}/{name}.{now}"
+    is_same = shell_command("grep", "-q", mount["container_id"], f"{process}/cgroup")
+    mkdir = shell_command("mkdir", "-m", "700", directory)
+    copy = shell_command("cp", "-a", f"{process}/root{mount['target']}", directory)
+    return f"{is_same} && {mkdir} && {copy}"
 
 
 def _hiding_finding(hidden: HiddenFiles) -> Finding:

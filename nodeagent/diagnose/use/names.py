@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 import uuid
 from collections.abc import Iterator
 from functools import partial
@@ -23,6 +22,7 @@ from nodeagent.agent.steps.dns import (
     parse_nameservers,
 )
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.baseline import (
     NO_RESULTS,
@@ -124,7 +124,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
     if wrong["is_in_hosts_file"] and found:
         return finding(
             cause=f"{HOSTS_FILE} gives {name} the address {found}, which is not Consul's answer",
-            fix=(safe(f"sudoedit {HOSTS_FILE}", comment=f"remove {shlex.quote(name)}"),),
+            fix=(safe(f"sudoedit {HOSTS_FILE}", comment=f"remove {shell_command(name)}"),),
             explains=(),
         )
     symptom = "the cluster's names do not resolve on this machine"

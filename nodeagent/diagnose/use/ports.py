@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from functools import partial
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.baseline.baseline import (
     IF_INTENDED,
     NO_RESULTS,
@@ -78,7 +78,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
             yield failure(
                 cause=f"{name} does not answer any more: {error}",
                 evidence=(IF_INTENDED,),
-                look=(f"docker logs --tail 20 {shlex.quote(container['name'])}",),
+                look=(shell_command("docker", "logs", "--tail", "20", container["name"]),),
                 service=container["service"],
                 is_transient=is_young or container["health"] == "starting",
                 keywords=container["name"],

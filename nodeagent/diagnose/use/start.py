@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -12,6 +11,7 @@ from pathlib import PurePosixPath
 from typing import TypedDict
 
 from nodeagent.core import error_texts, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import CommandTimeout, HostError
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.baseline.baseline import NO_RESULTS, ProbeResults
@@ -210,9 +210,9 @@ def _denied_signal_finding(facts: Facts) -> Finding:
     if profile:
         return denied(
             evidence=(f"the Engine has the seccomp profile {profile}, which has to allow `kill`",),
-            look=(f"grep -nw kill {shlex.quote(str(profile))}",),
+            look=(shell_command("grep", "-nw", "kill", profile),),
             fix=(
-                safe(f"sudoedit {shlex.quote(str(profile))}", comment="allow kill"),
+                safe(shell_command("sudoedit", profile), comment="allow kill"),
                 *RESTART_ENGINE,
             ),
             confidence="likely",
@@ -231,12 +231,12 @@ def _denied_signal_finding(facts: Facts) -> Finding:
 def _broken_program_finding(facts: Facts, program: BrokenProgram) -> Finding:
     name, path, package = program["name"], program["path"], program["package"]
     fix: Fixes = (
-        (restarts(f"apt-get install --reinstall {shlex.quote(package)}"),) if package else ()
+        (restarts(shell_command("apt-get", "install", "--reinstall", package)),) if package else ()
     )
     evidence = () if package else ("no package has it: restore it as it was installed",)
     problem = f"is {program['state']}"
     if program["state"] == "not executable":
-        fix, evidence = (safe(f"chmod +x {shlex.quote(path)}"),), ()
+        fix, evidence = (safe(shell_command("chmod", "+x", path)),), ()
     elif program["state"] == "fails":
         problem = f"cannot be run ({' '.join(program['error'].split()[:20])})"
         if program.get("hides") and path.startswith("/usr/local/") and not package:
@@ -256,7 +256,7 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
     if re.search(rf"{re.escape(links)}/\w+: no such file", error):
         return failure(
             cause=f"{NO_START}: the storage driver's directory {links} is missing",
-            fix=(safe(f"mkdir -p -m 700 {shlex.quote(links)}"),),
+            fix=(safe(shell_command("mkdir", "-p", "-m", "700", links)),),
         )
     if re.search(r"apparmor_parser.*(not found|no such file)", error):
         return failure(

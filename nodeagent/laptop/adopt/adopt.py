@@ -6,13 +6,13 @@ command again resumes it after an interruption. It creates the same cluster dire
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
@@ -191,7 +191,7 @@ class Adopter:
         if cluster.ports.is_cluster_closed:  # the first node would cut off those that follow
             raise RefusedError(
                 f"take ports.cluster out of {self.name}/cluster.yaml, and once all are "
-                f"adopted, put it back and run `nodeagent push {shlex.quote(self.name)}`"
+                f"adopted, put it back and run `{shell_command('nodeagent', 'push', self.name)}`"
             )
         self._check_ports(survey, cluster)
         return cluster

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core import json_text, port_numbers
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adopt import on_node
@@ -185,7 +185,7 @@ class AdoptionSurvey:
             elif node.role == "manager" and not node.is_reachable:
                 yield one_line(
                     f"{node.name} still counts in the quorum. If it is permanently lost: "
-                    f"docker node demote {node.id}"
+                    f"{shell_command('docker', 'node', 'demote', node.id)}"
                 )
         for member in self.members:
             if member.swarm_node.address != member.target.address:

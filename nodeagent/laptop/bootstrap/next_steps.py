@@ -29,7 +29,8 @@ def print_docker_context(name: str, login: Login, say: Callable[[str], None]) ->
 
     if login.user != DEFAULT_USER:
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
-        say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
+        allow = shell_command("usermod", "-aG", "docker", login.user)
+        say(f"  {login.command_line(allow)}")
     say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
     action = "create" if context.context_host(name) is None else "update"
-    say(f"  docker context {action} {name} --docker host={login.url}")
+    say(f"  {shell_command('docker', 'context', action, name, '--docker', f'host={login.url}')}")

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import itertools
 import re
-import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machines.machine_list import Target
@@ -65,10 +65,11 @@ def check_docker(
                 "upgrade it"
             )
         if docker.is_in_swarm and not set(docker.managers) & set(servers):
+            adopt = shell_command("nodeagent", "adopt", "NAME" if servers else directory, "MANAGER")
             raise RefusedError(
                 f"{name} is in a Swarm already, and is left as it is. To take that Swarm over "
                 "with its services, name one of its managers:\n"
-                f"  nodeagent adopt {'NAME' if servers else shlex.quote(str(directory))} MANAGER\n"
+                f"  {adopt}\n"
                 "To take this machine out of it, which stops its tasks, and ends that Swarm if it "
                 "is the last manager:\n"
                 f"  {target.login.command_line('docker swarm leave --force')}"
@@ -175,7 +176,9 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
             continue
         problems.append(f"{target.name} is called {hostname!r}")
         name = "NAME" if target.name.lower() in node_names else target.name
-        commands.append(target.login.command_line(f"hostnamectl set-hostname {name}"))
+        commands.append(
+            target.login.command_line(shell_command("hostnamectl", "set-hostname", name))
+        )
     if problems:
         raise RefusedError(
             f"{', '.join(problems)}, and each node needs a host name of its own, of letters, "

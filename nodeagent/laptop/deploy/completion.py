@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.anonymous_volumes import with_named_volumes
@@ -68,7 +69,7 @@ def _refuse_images(stack: StackSpecs, chosen: Mapping[str, Image]) -> Iterator[R
         if image.answer and image.answer.is_refused:
             message = f"{registry} refuses the image {name}: {words}"
             advice = ["Check its name and its tag. If it is private, log in again:"]
-            advice.append(f"  docker login {registry}")
+            advice.append(f"  {shell_command('docker', 'login', registry)}")
         elif image.answer and image.answer.found is None:
             message = f"no node has the image {name}, and {registry} does not answer: {words}"
         else:

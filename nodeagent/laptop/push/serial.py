@@ -17,7 +17,7 @@ from dataclasses import field
 from pathlib import Path
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -80,12 +80,13 @@ def refuse_outdated_copy(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> N
         f"  {', '.join(nodes)}: {change} ({push})\n" for (push, change), nodes in undone.items()
     )
     newest = max(push.serial for push, _ in undone)
+    overwrite = f"echo {newest} >{shell_command(_file(directory))}"
     raise RefusedError(
         f"{directory.path} is an older copy of the cluster's directory, and would undo this:\n"
         f"{lines}"
         "To keep that, update this copy and run this again: git pull, once the one who pushed has "
         "committed.\n"
-        f"To undo it on purpose, as after git revert, first run: echo {newest} >{_file(directory)}"
+        f"To undo it on purpose, as after git revert, first run: {overwrite}"
     )
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from typing import NamedTuple
@@ -235,8 +234,7 @@ def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[str]:
     mtu = min(path.largest_bytes for path in paths)
     yield f"Raise the MTU of that network, or lower the machines' MTU to {mtu}:"
     for sender, interface in dict.fromkeys((path.sender, path.interface) for path in paths):
-        name = shlex.quote(interface or "NAME")  # for the remote shell, and again for this one
-        command = shell_command("ip", "link", "set", "dev", name, "mtu", mtu)
+        command = shell_command("ip", "link", "set", "dev", interface or "NAME", "mtu", mtu)
         yield f"  {sender.login.command_line(command)}"
     yield "Set it in their network configuration too, so that it survives a reboot."
     yield "Then run this again."

@@ -11,7 +11,6 @@ against a machine that lies is its SSH host key.
 from __future__ import annotations
 
 import contextlib
-import shlex
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
@@ -19,7 +18,7 @@ from functools import cached_property
 from typing import IO
 
 from nodeagent.core import json_records
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, LoginError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
@@ -360,12 +359,12 @@ class CheckedShell:
     def _unconfirmed_error(self) -> RefusedError:
         directory = self._directory
         key = min(each for each in self._learned if has_key_fingerprint(frozenset({each})))
-        file = shlex.quote(str(directory.fingerprints_file))
+        file = shell_command(directory.fingerprints_file)
         return RefusedError(
             f"{directory.path} has neither keys nor fingerprints, and only {self._learned_from} "
             f"answers, which could be in another cluster of this name. Check its login in "
             f"{directory.machines_file}. If that is right, run: "
-            f"echo {one_line(shlex.quote(key))} >>{file}"
+            f"{shell_command('echo', key)} >>{file}"
         )
 
     def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:

@@ -46,11 +46,12 @@ class Login(NamedTuple):
 
     def command_line(self, as_root: str = "") -> str:
         """Return the ssh command line for logging in, or for running `as_root` there as root."""
-        login = shell_command("ssh", *self.port_option, self.destination)
+        login = ("ssh", *self.port_option, self.destination)
         if not as_root:
-            return login
-        sudo = "" if self.user == DEFAULT_USER else "sudo "
-        return f"{login} {sudo}{as_root}"
+            return shell_command(*login)
+        sudo = [] if self.user == DEFAULT_USER else ["sudo"]
+        # ssh joins the words with spaces again, for the machine's shell.
+        return shell_command(*login, *sudo, *as_root.split(" "))
 
 
 class RemoteResult(NamedTuple):

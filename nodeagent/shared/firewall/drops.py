@@ -252,7 +252,7 @@ def _iptables_rules(
 
 def _in_iptables(program: str, rules: Sequence[str], saved: Mapping[str, str]) -> _Fix:
     """In the file, each rule follows its chain's declaration, without which it would not load."""
-    commands = [f"{program} -I {rule}" for rule in rules]
+    commands = [shell_command(program, "-I", *rule.split()) for rule in rules]
     text = saved[SAVED_IPTABLES] if program == "iptables" else ""
     filter_table = "".join(re.findall(r"(?ms)^\*filter\b.*?^COMMIT", text))
     edits = []
@@ -272,7 +272,7 @@ def _in_ufw(program: str, direction: str, peers: Sequence[str]) -> _Fix:
     if direction in OF_CONTAINERS or not peers:  # ufw accepts `lo`, and follows the Engine's rules
         return _Fix()
     words, selector = ("from", "input -s") if direction == INBOUND else ("out to", "output -d")
-    shown = [f"ufw prepend allow {words} {peer}" for peer in peers]
+    shown = [shell_command("ufw", "prepend", "allow", *words.split(), peer) for peer in peers]
     return _Fix(shown, [f"{program} -I ufw-user-{selector} {','.join(peers)} -j ACCEPT"])
 
 
@@ -282,11 +282,13 @@ def _in_firewalld(direction: str, peers: Sequence[str]) -> _Fix:
         rule = f"rule family=ipv4 destination address={DNS_ADDRESS} service name=dns accept"
         options, match = f"--add-rich-rule='{rule}'", f"daddr {DNS_ADDRESS}"
     elif direction == INBOUND and peers:
-        options = " ".join(["--zone=trusted", *(f"--add-source={peer}" for peer in peers)])
+        options = shell_command("--zone=trusted", *(f"--add-source={peer}" for peer in peers))
         match = f"saddr {{ {', '.join(peers)} }}"
     else:
         return _Fix()
-    tested = f"nft 'insert rule {FIREWALLD_TABLE} filter_INPUT_POLICIES ip {match} accept'"
+    tested = shell_command(
+        "nft", f"insert rule {FIREWALLD_TABLE} filter_INPUT_POLICIES ip {match} accept"
+    )
     return _Fix([f"firewall-cmd {options}", f"firewall-cmd --permanent {options}"], [tested])
 
 

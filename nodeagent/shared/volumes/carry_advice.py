@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, restarts, safe, stops
 from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import volume_name
@@ -61,27 +60,35 @@ def commands(entries: Sequence[LocalData]) -> Fixes:
 
 
 def _keep(data: LocalData) -> Fix:
-    task = f"$(docker ps -qf volume={shlex.quote(data.anonymous[0].name)})"
+    task = f"$({_running(data)})"
     image = f"$(docker inspect -f '{{{{.Image}}}}' {task})"
-    command = f"docker create --name {_keeper(data)} --volumes-from {task} {image} true"
-    return safe(one_line(command), place=node_place(data.node))
+    create = shell_command("docker", "create", "--name", _keeper(data))
+    return safe(f"{create} --volumes-from {task} {image} true", place=node_place(data.node))
 
 
 def _copy(data: LocalData) -> Fix:
     """`rmdir` fails if a volume of that name has files already, and the old volume then stays."""
-    running = f"docker ps -qf volume={shlex.quote(data.anonymous[0].name)}"
-    steps = [f"while {running} | grep -q .; do sleep 1; done"]
+    steps = [f"while {_running(data)} | grep -q .; do sleep 1; done"]
     for volume in data.anonymous:
-        name = shlex.quote(volume_name(data.service, volume.path))
-        old, new = _directory(shlex.quote(volume.name)), _directory(name)
-        steps += [f"docker volume create {name}", f"rmdir {new}", f"cp -a {old} {new}"]
-    steps.append(f"docker rm -v {_keeper(data)}")
-    return safe(one_line(" && ".join(steps)), place=node_place(data.node), comment="as root")
+        name = volume_name(data.service, volume.path)
+        old, new = _directory(volume.name), _directory(name)
+        steps += [
+            shell_command("docker", "volume", "create", name),
+            f"rmdir {new}",
+            f"cp -a {old} {new}",
+        ]
+    steps.append(shell_command("docker", "rm", "-v", _keeper(data)))
+    return safe(" && ".join(steps), place=node_place(data.node), comment="as root")
+
+
+def _running(data: LocalData) -> str:
+    return shell_command("docker", "ps", "-qf", f"volume={data.anonymous[0].name}")
 
 
 def _directory(volume: str) -> str:
-    return f"\"$(docker volume inspect -f '{{{{.Mountpoint}}}}' {volume})\""
+    inspect = shell_command("docker", "volume", "inspect", "-f", "{{.Mountpoint}}", volume)
+    return f'"$({inspect})"'
 
 
 def _keeper(data: LocalData) -> str:
-    return shlex.quote(f"{data.service}-old-data")
+    return f"{data.service}-old-data"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Sequence
 
 from nodeagent.core.control_characters import one_line, shell_command
@@ -89,11 +88,11 @@ def commands_to_gather(service: SwarmService, unmet: Iterable[Constraint], pin: 
     """
     if service.replicas <= 1 or not is_sole_writer(service):
         return [pin_command(service, unmet, pin)]
-    name = shlex.quote(service.name)
-    states = f"docker service ps --format '{{{{.CurrentState}}}}' {name}"
+    name = service.name
+    states = shell_command("docker", "service", "ps", "--format", "{{.CurrentState}}", name)
     return [
-        one_line(f"docker service scale --detach {name}=0"),
-        one_line(f"while {states} | grep -qE '^(Running|Starting)'; do sleep 1; done"),
+        shell_command("docker", "service", "scale", "--detach", f"{name}=0"),
+        f"while {states} | grep -qE '^(Running|Starting)'; do sleep 1; done",
         pin_command(service, unmet, pin, "--replicas=1"),
     ]
 

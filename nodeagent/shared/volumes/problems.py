@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Literal
@@ -330,11 +329,9 @@ def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
     homes = locations.nodes_of(volume)
     if not all(node.state == "ready" for node in homes):
         return
-    quoted = shlex.quote(volume)
-    command = (
-        f"docker ps -aq -f volume={quoted} -f label=com.docker.swarm.task | xargs -r docker rm; "
-        f"docker volume rm {quoted}"
-    )
+    filters = ("-f", f"volume={volume}", "-f", "label=com.docker.swarm.task")
+    tasks = shell_command("docker", "ps", "-aq", *filters)
+    command = f"{tasks} | xargs -r docker rm; {shell_command('docker', 'volume', 'rm', volume)}"
     for node in locations.strays_of(volume):
         if volume in (locations.reported_volumes(node) or ()):
             live = _names([each.name for each in homes])

@@ -38,6 +38,7 @@ from nodeagent.agent.steps.acting_server import (
     observe_on_drain_server,
 )
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_duration
@@ -516,7 +517,8 @@ def _move_failure(drain: moves.Drain, workload: Workload) -> str:
         return "the Swarm refuses to update it"
     is_own_update = drain.has_moved(workload) and workload.valid_record is not None
     if is_own_update and workload.has_move_failed:
-        return f"its new task fails (on a server: docker service ps --no-trunc {workload.name})"
+        look = shell_command("docker", "service", "ps", "--no-trunc", workload.name)
+        return f"its new task fails (on a server: {look})"
     is_stuck = workload.service.is_paused or not drain.is_within_timeout
     if workload.is_being_deployed and is_stuck and not is_own_update:
         return "its deployment has not ended"
@@ -530,8 +532,8 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
     cordon, node = drain.cordon, drain.node
     if cordon is None:
         if drain.request and drain.waits_for_use:
-            force = f"if that is stuck: sudo nodeagent drain --force {node.name}"
-            message = f"waiting for {node.name}, because {drain.use}; {force}"
+            force = shell_command("sudo", "nodeagent", "drain", "--force", node.name)
+            message = f"waiting for {node.name}, because {drain.use}; if that is stuck: {force}"
             return DrainStatus(drain.request.id, "moving", message)
         objection = drain.objection
         if drain.request is None or objection is None:

@@ -18,6 +18,7 @@ from nodeagent.agent.features.volume_backups import schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.swarm_mode import data_root
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import CommandFailed, HostError, RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S, MIB
 from nodeagent.core.redaction import shorten
@@ -118,7 +119,8 @@ def prepare(host: Host, restic: Restic) -> None:
         if host.files.exists(record):
             cause = f"it is gone from the storage: {error.cause}"
             node = host.network.hostname()
-            hint = f"if it is permanently lost, start a new one on {node}: sudo rm {record}"
+            remove = shell_command("sudo", "rm", record)
+            hint = f"if it is permanently lost, start a new one on {node}: {remove}"
             raise HostError("open", "restic's repository", cause, hint) from error
         restic.create()
     if not host.files.exists(record):

@@ -8,12 +8,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Problem
 from nodeagent.laptop.deploy.read.project import Project
 from nodeagent.laptop.deploy.translate import local_directories, local_paths, networks, ports
@@ -24,7 +23,7 @@ from nodeagent.laptop.deploy.translate.stack import examine
 
 FILE_NAME = "swarm.yaml"  # only a suggestion
 WIDTH = 80
-_CLUSTER = "{cluster directory}"  # is replaced in the finished text
+_CLUSTER = "@cluster-directory@"  # is replaced in the finished text, and needs no quotes
 _PLAIN_KEY = re.compile(r"(?!(y|n|yes|no|on|off|true|false|null)$)[a-z][a-z0-9_.-]*")
 
 Tree = dict[str, Any]  # keys of the file; a leaf is a list of lines, with the key's own line
@@ -38,13 +37,12 @@ def override_file(project: Project, directory: str = "CLUSTER") -> str:
     tree: Tree = {}
     for entry, problem in findings.fixable.items():
         _add_fix(tree, entry, problem, directories)
-    paths = " ".join(shlex.quote(str(path)) for path in project.paths)
     lines = [
         *_comment(
             f"Changes that a Swarm needs. Read them, save them as {FILE_NAME}, and pass that file "
             "last. Do not name it compose.override.yaml, which Compose would load too."
         ),
-        one_line(f"#   nodeagent deploy {_CLUSTER} {paths} {FILE_NAME}"),
+        f"#   {shell_command('nodeagent', 'deploy', _CLUSTER, *project.paths, FILE_NAME)}",
         *(_render(tree) if tree else ["", "# No changes.", "services: {}"]),
     ]
     fixed = set(findings.fixable.values())
@@ -54,7 +52,7 @@ def override_file(project: Project, directory: str = "CLUSTER") -> str:
     for problem in remaining:
         lines += _comment(f"- {problem}", indent="  ")
     text = "\n".join(lines) + "\n"
-    return text.replace(_CLUSTER, one_line(shlex.quote(directory)))
+    return text.replace(_CLUSTER, shell_command(directory))
 
 
 def _add_fix(
@@ -114,8 +112,9 @@ def _explain_removal(port: Entry) -> Iterator[str]:
         f"publish it on all addresses. Services on its networks still reach {key}:{target}, but "
         "programs on the node do not. To reach it from your computer:"
     )
-    local = f" --local {port['published'].value}" * bool(port["published"])
-    yield one_line(f"#   nodeagent tunnel {_CLUSTER} {port.project.name}_{key} {target}{local}")
+    local = ["--local", port["published"].value] if port["published"] else []
+    service = f"{port.project.name}_{key}"
+    yield f"#   {shell_command('nodeagent', 'tunnel', _CLUSTER, service, target, *local)}"
 
 
 def _kept_port(port: Entry) -> Iterator[str]:
@@ -187,16 +186,18 @@ def _how_to_copy(mount: Entry, directory: LocalDirectory) -> list[str]:
             '"Import an existing database" in the manual\'s page about deploy.'
         )
     service, target = f"{mount.project.name}_{mount.keys[1]}", mount["target"].value
-    source = shlex.quote(os.path.relpath(local.path))
-    command = f"nodeagent exec {_CLUSTER} {service} -- tar -C {shlex.quote(target)} -xf -"
+    pack = shell_command("tar", "-C", os.path.relpath(local.path), "-cf", "-", ".")
+    command = shell_command(
+        "nodeagent", "exec", _CLUSTER, service, "--", "tar", "-C", target, "-xf", "-"
+    )
     return [
         *lines,
         *_comment(
             "If the service needs them to start, add them to its image instead. Otherwise copy "
             "them after you have deployed, unless they belong to a database:"
         ),
-        one_line(f"#   tar -C {source} -cf - . |"),
-        one_line(f"#     {command}"),
+        f"#   {pack} |",
+        f"#     {command}",
     ]
 
 
