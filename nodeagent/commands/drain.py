@@ -144,7 +144,11 @@ def _end_drain(drainer: DrainClient) -> int:
     node = drainer.node
     if drainer.current_request() is None:
         say(f"nodeagent has not drained {node}; to end a drain by Docker, run on a server:")
-        print(shell_command("docker", "node", "update", "--availability", "active", node))
+        print(
+            shell_command(
+                "docker", "node", "update", "--availability", "active", drainer.swarm_reference()
+            )
+        )
         return Exit.OK
     drainer.cancel_request()
     if not drainer.wait_until_undrained():

@@ -295,14 +295,14 @@ def find_anonymous_data(
             continue
         own = [each for each in reported.get(node.name, ()) if each.task_id == task.id]
         if own := [each for each in own if is_data_of(service, each)]:
-            nodes = map(swarm.node_of, swarm.assigned_tasks(service))
+            assigned = map(swarm.node_of, swarm.assigned_tasks(service))
+            nodes = [each for each in assigned if each.state == "ready"]
             found.append(
                 LocalData(
                     service=service.name,
                     node=node.name,
-                    hostnames=tuple(
-                        sorted(each.hostname for each in nodes if each.state == "ready")
-                    ),
+                    hostnames=tuple(sorted(each.hostname for each in nodes)),
+                    references=_references(nodes),
                     lacks_limit=service.update_order != "start-first",
                     anonymous=tuple(map(AnonymousData.of, own)),
                     stack=service.stack,
@@ -332,6 +332,7 @@ def _movable_tasks(swarm: SwarmListing, service: SwarmService) -> Iterator[Local
     """Yield an entry for each node with a task of the service, if another node has room for it."""
     tasks = [task for task in swarm.assigned_tasks(service) if swarm.node_of(task).id]
     hostnames = tuple(sorted(swarm.node_of(task).hostname for task in tasks))
+    references = _references([swarm.node_of(task) for task in tasks])
     counts = Counter(swarm.node_of(task).name for task in tasks)
     limit = service.template.max_replicas_per_node
     suitable = _suitable(service, swarm.nodes)
@@ -341,7 +342,16 @@ def _movable_tasks(swarm: SwarmListing, service: SwarmService) -> Iterator[Local
     started = [task for task in tasks if task.has_container]
     for name in sorted({swarm.node_of(task).name for task in started}):
         if with_room - {name}:
-            yield LocalData(service.name, name, hostnames, lacks_limit=lacks_limit)
+            yield LocalData(
+                service.name, name, hostnames, lacks_limit=lacks_limit, references=references
+            )
+
+
+def _references(nodes: Sequence[SwarmNode]) -> tuple[str, ...]:
+    """Return the words for these nodes in `docker node`; none if their host names will do."""
+    if not any(node.has_namesake for node in nodes):
+        return ()
+    return tuple(sorted({node.reference for node in nodes}))
 
 
 def _with_location_label(

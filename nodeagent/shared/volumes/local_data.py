@@ -56,6 +56,8 @@ class LocalData:
     is_global: bool = False
     tasks_with_data: int = 0  # on all nodes
 
+    references: tuple[Name, ...] = ()  # of its nodes, if `docker node` would refuse a host name
+
     @property
     def anonymous_place(self) -> str:
         """Complete "it has data" for a service with anonymous volumes."""
@@ -78,8 +80,8 @@ class LocalData:
             return Pinning((command,), stack_line)
         label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
         commands = [
-            shell_command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
-            for hostname in tasks_by_node
+            shell_command("docker", "node", "update", "--label-add", f"{label}=true", node)
+            for node in self.references or tasks_by_node
         ]
         constraint = f"node.labels.{label}==true"
         options = ["--constraint-add", constraint, f"--replicas-max-per-node={limit}"]

@@ -116,6 +116,12 @@ def test_the_advice_keeps_each_replica_on_its_node() -> None:
     assert find(VOLUME, on="112")[0].pinning is None
 
 
+def test_the_advice_names_a_rebuilt_node_by_its_id() -> None:
+    pinning = find(VOLUME, on="12")[0].pinning
+    assert pinning is not None
+    assert [command.split()[-1] for command in pinning.commands[:2]] == ["1", "b"]
+
+
 def voters(text: str) -> dict[str, bool]:
     """A capital letter answers."""
     return {name.lower(): name.isupper() for name in text}

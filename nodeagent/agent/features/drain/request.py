@@ -22,6 +22,7 @@ from nodeagent.shared.records.drain_records import (
     supports_drains,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.spec.spec import Spec, load
 
 POLL_INTERVAL_S = 0.1
@@ -54,6 +55,18 @@ class DrainClient:
         members = self.host.consul.members()
         ids = [each.node_id for each in members if each.alive and each.name == self.node]
         return ids[0] if ids else ""
+
+    def swarm_reference(self) -> str:
+        """Return the word for the node in a `docker node` command."""
+        engine = self.host.engine.info()
+        if engine is None:
+            return self.node
+        if not engine.swarm.is_manager:  # a worker cannot see whether its name is ambiguous
+            return engine.swarm.node_id or self.node
+        nodes = SwarmListing([], [], self.host.engine.swarm_nodes()).nodes
+        named = [each for each in nodes if each.name == self.node]
+        named.sort(key=lambda each: each.state != "ready")
+        return named[0].reference if named else self.node
 
     def current_request(self) -> DrainRequest | None:
         return DrainRequest.parse(self._read_key(self._keys.drain_request(self.node)))
