@@ -21,6 +21,7 @@ from nodeagent.laptop.machines.rows import (
     check_count,
     check_line_length,
     ip_version,
+    is_private_address,
     kind_of,
     looks_like_address,
     refusal,
@@ -239,6 +240,8 @@ def _other_cells(name: str, host: _Host, variables: Variables) -> Iterator[Cell]
             yield Cell(Kind.TAGS, value)  # not Kind.ROLE, since `role=web` is not a mistake
         elif (kind is Kind.PRIVATE or is_own_address) and looks_like_address(value):
             yield Cell(kind, value)
+        elif is_private_address(variable, value):
+            yield Cell(kind, value.strip())
 
 
 def _is_template(text: str) -> bool:

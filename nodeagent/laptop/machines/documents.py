@@ -30,6 +30,7 @@ from nodeagent.laptop.machines.rows import (
     Kind,
     Row,
     check_count,
+    is_private_address,
     kind_of,
     looks_like_address,
     refusal,
@@ -210,7 +211,7 @@ def _object_cells(value: Any, heading: str) -> Iterator[Cell]:
         cell = Cell(kind_of(heading), _text(value))
         # Such keys also hold a network's number, or whether IPv6 is on.
         is_ip_key = cell.kind in (Kind.PUBLIC, Kind.PRIVATE, Kind.ADDRESS)
-        if not is_ip_key or re.search("[.:]", cell.text):
+        if not is_ip_key or re.search("[.:]", cell.text) or is_private_address(heading, cell.text):
             yield cell
 
 

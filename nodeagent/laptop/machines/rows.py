@@ -449,6 +449,15 @@ def says_address(heading: str) -> bool:
     return re.search(_ADDRESS, heading.lower()) is not None
 
 
+def is_private_address(heading: str, text: str) -> bool:
+    """Whether a key such as `private_ip` has a value, and not just a word such as None or N/A.
+
+    If a mistyped value were ignored, the cluster would use the login's address instead.
+    """
+    is_key = kind_of(heading) is Kind.PRIVATE and says_address(heading)
+    return is_key and not re.fullmatch(r"[\w<>/[\]-]*", text.strip())
+
+
 # -- Helpers for all formats
 
 
