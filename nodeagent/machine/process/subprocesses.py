@@ -127,4 +127,5 @@ def systemd_run_command(
     `properties` are the unit's properties, as NAME=VALUE.
     """
     settings = [f"--property={setting}" for setting in properties]
-    return ["systemd-run", "--quiet", "--collect", *options, *settings, *command]
+    words = [word.replace("$", "$$") for word in command]  # systemd would expand variables
+    return ["systemd-run", "--quiet", "--collect", *options, *settings, *words]

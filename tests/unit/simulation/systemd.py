@@ -315,7 +315,7 @@ class FakeSystemd:
             for path in command[command.index("-rf") + 1 :]:
                 self.machine.files.remove_tree(Path(path))
         if "mv" in command:
-            source, target = map(Path, command[-2:])
+            source, target = (Path(word.replace("$$", "$")) for word in command[-2:])
             self.machine.files.texts[target] = self.machine.files.texts.pop(source)
         return f"Consul v{self.machine.consul.binary_version}\n" if command[-1] == "version" else ""
 
