@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from nodeagent.commands.messages import say
 from nodeagent.core import paths
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Problem, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
@@ -207,7 +208,7 @@ def placeholders(cluster: Cluster, file_name: str) -> Iterator[Problem]:
             path = f"{file.section}.sha256"
             hint = "leave it out"
             if location:
-                hint = f"sha256sum {Path(location).name}"
+                hint = shell_command("sha256sum", Path(location).name)
             yield Problem(file_name, None, path, "is a placeholder", hint)
 
 

@@ -93,8 +93,12 @@ _IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
 _DNS_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
 _HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_DNS_LABEL}(\.{_DNS_LABEL})*\.?"
 AUTO_JOIN = "provider="  # what Consul's cloud auto-join strings begin with
-JOIN_ENTRY = value_types.string_matching(
-    rf"{AUTO_JOIN}.+|{_IPV4}|{_HOST}", "an IPv4 address, a DNS name or provider=…"
+# Consul would expand `{{` as a template, and split the result at its spaces, so there is no escape.
+_PROVIDER = AUTO_JOIN + r"(?!.*\{\{).+"
+JOIN_ENTRY = value_types.ValueType(
+    "an IPv4 address, a DNS name or provider=…",
+    {"type": "string", "pattern": f"^(?:{_PROVIDER}|{_IPV4}|{_HOST})$"},
+    mismatch_hint=lambda text: "Consul takes {{ for a template: remove it" if "{{" in text else "",
 )
 JOIN = value_types.list_of(
     JOIN_ENTRY, "a list of addresses, DNS names, or Consul cloud auto-join strings (provider=…)"

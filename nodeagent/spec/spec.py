@@ -20,6 +20,7 @@ from typing import Any, Literal, NewType, TypeVar
 
 import yaml
 
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import input_file
@@ -435,7 +436,7 @@ def _check_archive(
 ) -> None:
     """Check that an archive has a digest, and a digest an archive unless the servers serve it."""
     if source.archive and not source.sha256:
-        hint = f"sha256sum {source.archive}"
+        hint = shell_command("sha256sum", source.archive)
         add_problem(f"{section}.archive", f"needs {section}.sha256 as well", hint)
     if source.sha256 and not source.archive and not is_served_by_servers:
         hint = "name the file it belongs to"

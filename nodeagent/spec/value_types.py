@@ -145,7 +145,7 @@ def _list_hint(entry: ValueType, value: Any) -> str | None:
     if isinstance(value, list):
         for item in value:
             if entry.error_hint(item) is not None:
-                return f"{format_value(item)} is not {entry.expected}"
+                return _entry_hint(entry, item)
         return None
     if not isinstance(value, str):
         return ""
@@ -156,7 +156,11 @@ def _list_hint(entry: ValueType, value: Any) -> str | None:
     if len(words) > 1 and are_entries:
         entries = ", ".join(words)
         return f"write [{entries}]"
-    return f"{format_value(value)} is not {entry.expected}"
+    return _entry_hint(entry, value)
+
+
+def _entry_hint(entry: ValueType, value: Any) -> str:
+    return entry.mismatch_hint(str(value)) or f"{format_value(value)} is not {entry.expected}"
 
 
 def _digest_hint(text: str) -> str:
