@@ -1,11 +1,9 @@
-"""Any name, path or value is refused or arrives unchanged, also in a command that we print."""
+"""The names, paths and values in a stack file."""
 
 from __future__ import annotations
 
 import json
-import random
 import re
-import subprocess
 
 import pytest
 
@@ -14,19 +12,9 @@ from nodeagent.diagnose.advice import move_away_command
 from nodeagent.shared.findings import Facts
 from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
 from tests.unit.laptop.deploy.stacks import stack_of
+from tests.unit.users_text.texts import split_by_a_shell, strings_in, texts
 
-PIECES = [*"aé '\"$`\\\n;&*#", "$HOME", "$(id)", "{{", "}}", '{{"x"}}', "{{`x`}}", "{{ .a }}"]
 ESCAPE = '{{"{{"}}'
-
-
-def texts(seed, count=40):
-    rng = random.Random(seed)
-    return [f"x{''.join(rng.choices(PIECES, k=rng.randint(1, 3)))}y" for _ in range(count)]
-
-
-def split_by_a_shell(command):
-    printed = subprocess.check_output(["sh", "-c", f"printf '%s\\0' {command}"])
-    return printed.decode().split("\0")[:-1]
 
 
 def expanded_by_a_swarm(text):
@@ -61,14 +49,6 @@ SLOTS = {
         False,
     ),
 }
-
-
-def strings_in(value):
-    if isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from strings_in(each)
-    elif isinstance(value, str):
-        yield value
 
 
 @pytest.mark.parametrize("slot", SLOTS)

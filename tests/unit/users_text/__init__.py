@@ -1,0 +1,1 @@
+"""Any name, path or value is refused or arrives unchanged, also in a command that we print."""
