@@ -31,7 +31,7 @@ USUAL = {
     "files": "stack.yaml",
     "machines": "demo/machines.txt",
     "stack": "site",
-    "service": "site",
+    "service": "site_db",
     "node": "cedar",
     "login": "elm",
     "port": "80",
@@ -78,20 +78,20 @@ def run(monkeypatch, tmp_path, capfd):
 
     def run(text, words, directory="demo"):
         laptop = with_releases(monkeypatch)
-        shutil.rmtree(directory, ignore_errors=True)
-        Path(directory).mkdir()
+        Path(directory).mkdir(exist_ok=True)
         for name in ("machines.txt", "cluster.yaml"):
             Path(directory, name).write_text(laptop.read(name))
         shell = RecordingShell(laptop.shell)
         monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _: shell)
         with contextlib.suppress(SystemExit):
             cli.main(words)
+        shutil.rmtree(directory)
         for script in map(str, shell.scripts):
             assert START not in script or text in "".join(shlex.split(script)), (words, script)
         for word in shell.arguments:
             assert START not in word or text in word or json.dumps(text)[1:-1] in word, words
         output = "".join(capfd.readouterr())
-        assert shell_command(text) == text or not UNQUOTED.search(output), (words, output)
+        assert shlex.quote(text) == text or not UNQUOTED.search(output), (words, output)
 
     return run
 
