@@ -1135,6 +1135,13 @@ def test_a_tls_check_of_an_address_without_a_listener_reports_nothing(rig: Rig) 
     assert rig.agent.probe_tls(rig.other_address, SERVER_NAME) == "", "a worker listens to nobody"
 
 
+def test_a_server_tells_other_nodes_its_leader(rig: Rig) -> None:
+    assert rig.other.probe_leader(rig.address, SERVER_NAME) == f"{rig.address}:8300"
+    assert rig.other.probe_leader(rig.address, "") == "", "only with TLS"
+    assert rig.other.probe_leader(rig.address, "server.other.consul") == ""
+    assert rig.agent.probe_leader(rig.other_address, SERVER_NAME) == ""
+
+
 def other_ca() -> tuple[str, str]:
     """Another cluster's CA, and a worker's certificate by it."""
     seed = PKI.seed()
@@ -1262,9 +1269,13 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         wait_until(is_whole, 30, "three servers with a vote")
         wait_until(has_written_members, 30, "serf's snapshot, which is written twice a second")
         before = survivor.agent.raft()
+        for server in servers:  # two of them are followers
+            ask = functools.partial(survivor.agent.probe_leader, server.address, SERVER_NAME)
+            assert wait_until(ask, 30, "the leader").partition(":")[0] in names
     with survivor.running(leader=False):
         after = survivor.agent.raft()
         assert survivor.agent.leader() == ""
+        assert survivor.agent.probe_leader(survivor.address, SERVER_NAME) == ""
         assert (after.term, after.index) >= (before.term, before.index)
         assert after.peers == before.peers
         assert {peer.address for peer in after.peers} == set(names)

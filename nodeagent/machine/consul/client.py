@@ -333,6 +333,11 @@ class LocalConsul:
         handshake = OutOfProcess(module, "TlsHandshake", process=PKI_PROCESS)
         return str(handshake.certificate_error(self._config, address, name))
 
+    def probe_leader(self, address: str, name: str) -> str:
+        from nodeagent.machine.consul import remote_leader
+
+        return remote_leader.ask(self._config, address, name, RPC_CONNECT_TIMEOUT_S)
+
     # -- Keys and sessions
 
     def get(self, *prefixes: str) -> Entries:

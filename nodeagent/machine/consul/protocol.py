@@ -11,7 +11,7 @@ The calls differ in what they need from the cluster, and an adapter must preserv
 - Calls about the cluster: nearly all others. Assume that they need a leader, and raise HostError
   without one. They send this node's own token, and Consul leaves out of its responses whatever that
   token may not read.
-- Probes of other nodes: `is_rpc_port_open`, `probe_gossip` and `probe_tls` contact those nodes
+- Probes of other nodes: `is_rpc_port_open` and the methods `probe_…` contact those nodes
   directly, to find out why there is no leader.
 """
 
@@ -121,6 +121,12 @@ class ConsulAgent(Protocol):
 
         `name` is the DNS name that the server's certificate must have. Returns "" in all other
         cases: the certificates are valid, or nothing answers.
+        """
+
+    def probe_leader(self, address: str, name: str) -> str:
+        """Ask another server for its leader's `ip:port`; "" if it has none, or does not answer.
+
+        `name` is as in `probe_tls`, or "" in a cluster without security.
         """
 
     # -- Nodes, services and checks

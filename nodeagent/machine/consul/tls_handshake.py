@@ -24,17 +24,8 @@ class TlsHandshake:
         `config_directory` contains this node's certificate and CAs. The server's certificate must
         be valid for the DNS name `server_name`.
         """
-        rpc = (address, port_numbers.CONSUL_RPC_PORT)
         try:
-            authorities = config_directory / paths.CONSUL_AUTHORITIES.name
-            context = ssl.create_default_context(cafile=str(authorities))
-            # With TLS 1.3, the server would refuse our certificate only after the handshake.
-            context.maximum_version = ssl.TLSVersion.TLSv1_2
-            context.load_cert_chain(config_directory / paths.CONSUL_CERTIFICATE.name)
-            with socket.create_connection(rpc, TIMEOUT_S) as plain:
-                plain.sendall(RPC_TLS)
-                encrypted = context.wrap_socket(plain, server_hostname=server_name)
-                encrypted.close()
+            connect(config_directory, address, server_name, TIMEOUT_S).close()
         except ssl.SSLCertVerificationError as error:
             return f"its certificate is refused here: {error.verify_message}"
         except ssl.SSLError as error:
@@ -42,3 +33,17 @@ class TlsHandshake:
         except OSError:
             pass  # nothing listens there, or this node has no certificate yet
         return ""
+
+
+def connect(
+    config_directory: Path, address: str, server_name: str, timeout_s: float
+) -> ssl.SSLSocket:
+    """Return an encrypted connection to a server's RPC port; raises OSError."""
+    authorities = config_directory / paths.CONSUL_AUTHORITIES.name
+    context = ssl.create_default_context(cafile=str(authorities))
+    # With TLS 1.3, the server would refuse our certificate only after the handshake.
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.load_cert_chain(config_directory / paths.CONSUL_CERTIFICATE.name)
+    with socket.create_connection((address, port_numbers.CONSUL_RPC_PORT), timeout_s) as plain:
+        plain.sendall(RPC_TLS)
+        return context.wrap_socket(plain, server_hostname=server_name)

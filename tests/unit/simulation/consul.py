@@ -401,6 +401,11 @@ class FakeConsul:
             return "it refuses this node's certificate: TLSV1_ALERT_UNKNOWN_CA"
         return ""
 
+    def probe_leader(self, address: str, name: str) -> str:
+        if not self.is_rpc_port_open(address) or (name and self.probe_tls(address, name)):
+            return ""
+        return self.world.leader() if bool(name) == self.machine.given_spec.is_secured else ""
+
     # The catalogue: nodes, their services and health checks.
 
     def nodes(self) -> Mapping[str, str]:

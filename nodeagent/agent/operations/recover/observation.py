@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from nodeagent.agent.converge import swarm_copies
-from nodeagent.agent.steps import swarm_mode, voters
+from nodeagent.agent.steps import secrets, swarm_mode, voters
 from nodeagent.agent.steps.consul_config import CONTAINER
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
@@ -45,6 +45,7 @@ class RecoveryState:
     leader: str = ""  # Consul's, as `ip:port`
     former_address: str = ""  # this server's address in Raft, if that differs
     answering: Set[str] = frozenset()  # other servers, in gossip or at their RPC port
+    has_leader_elsewhere: bool = False  # this server has no leader, but one of those has
     # Servers that are alive in gossip but not in this Raft: recreated machines, under any name.
     unknown_servers: tuple[str, ...] = ()
     alive: Set[str] = frozenset()  # all living members of gossip, this server included
@@ -98,7 +99,7 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     raft = host.consul.raft()
     leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
     state = RecoveryState(address, raft, leader)
-    state = _observe_servers(host, state, raft)
+    state = _observe_servers(spec, host, state, raft)
     mode = swarm_mode.decide(spec, host)
     state = replace(
         state,
@@ -138,7 +139,7 @@ def _database_error(spec: NodeSpec, host: Host) -> str:
     return responses.database_damage(lines)
 
 
-def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
+def _observe_servers(spec: NodeSpec, host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
     """Add the servers' names, who is alive in gossip, and which of the other servers answer."""
     members = host.consul.members()
     raft = voters.with_peer_names(raft, members, host.files)
@@ -154,11 +155,17 @@ def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoverySt
     if not state.leader:  # a leader would admit them
         unknown = _unknown_servers(other_servers, raft)
 
-    answering = {server.name for server in other_servers if server.address not in unknown}
+    known_servers = [server for server in other_servers if server.address not in unknown]
+    answering = {server.name for server in known_servers}
+    addresses = {server.address for server in known_servers}
     for peer in state.other_voters:
         is_unknown = peer.address in unknown
         if not is_unknown and host.consul.is_rpc_port_open(peer.address):
             answering.add(peer.name)
+            addresses.add(peer.address)
+    if not state.leader:
+        leaders = _ask_for_leaders(spec, host, addresses)
+        state = replace(state, has_leader_elsewhere=bool(leaders - {"", state.address}))
     unknown_names = sorted(unknown.values())
     return replace(
         state,
@@ -166,6 +173,12 @@ def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoverySt
         unknown_servers=tuple(unknown_names),
         alive={member.name for member in living},
     )
+
+
+def _ask_for_leaders(spec: NodeSpec, host: Host, servers: Set[str]) -> set[str]:
+    """Return the addresses of the leaders that the servers at these addresses follow."""
+    name = secrets.certificate_names(spec, "")[0] if spec.is_secured else ""
+    return {without_port(host.consul.probe_leader(server, name)) for server in servers}
 
 
 def _unknown_servers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:

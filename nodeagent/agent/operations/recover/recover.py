@@ -507,13 +507,21 @@ def _rejoin_swarm(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest
 
 
 def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
-    """Restart Consul without its Raft data, with which it finds no leader."""
+    """Restart Consul without its Raft data, if another server has a leader to get it from.
+
+    A server that merely answers proves nothing: its log may be older, or already set aside.
+    """
     if "raft" in state.copies:
         return wait("the recovered server to accept this one")
     if not state.answering and state.unknown_servers:
         return _block_on_unknown_servers(state, "recover this one first")
-    if not state.answering:
-        return block("no other server answers", fix="recover one of them first")
+    if not state.has_leader_elsewhere:
+        lacking = "has a leader" if state.answering else "answers"
+        return block(
+            f"no other server {lacking}, so this one may have the newest copy of Consul's data",
+            fix=f"on your computer: {laptop_command(spec.cluster)}; "
+            "or first, on each server: sudo nodeagent recover",
+        )
     move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
     return change(stop_consul(spec), SetConsulBootstrap(None), move_raft_away)
 
