@@ -97,6 +97,12 @@ def observe(spec: NodeSpec, host: Host) -> BootState:
     )
 
 
+def quarantined_swarms(host: Host) -> list[Path]:
+    """Return the directories with the Swarm states that came with copied disks."""
+    quarantine = swarm_mode.data_root(host) / QUARANTINE_DIRECTORY_NAME
+    return [quarantine / number / "swarm" for number in host.files.names(quarantine)]
+
+
 def _next_quarantine_number(host: Host) -> str:
     """Return a number that no earlier quarantine directory has."""
     names = host.files.names(paths.QUARANTINE)

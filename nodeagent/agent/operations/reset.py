@@ -16,7 +16,7 @@ from importlib import resources
 from pathlib import Path
 
 from nodeagent.agent import departure, host_firewall
-from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME, quarantined_swarms
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge import pause, swarm_copies
 from nodeagent.agent.converge.changes import (
@@ -214,10 +214,8 @@ def _has_only_copy_of_swarm(host: Host) -> bool:
 
 def _quarantined_only_copies(host: Host) -> list[Path]:
     """Return the states of sole managers that were quarantined, as after a disk was restored."""
-    quarantine = swarm_mode.data_root(host) / QUARANTINE_DIRECTORY_NAME
     copies = []
-    for number in host.files.names(quarantine):
-        directory = quarantine / number / "swarm"
+    for directory in quarantined_swarms(host):
         was_alone = len(swarm_copies.known_managers(host, directory)) <= 1
         if was_alone and swarm_copies.is_only_copy(host, directory):
             copies.append(directory)

@@ -28,6 +28,7 @@ from nodeagent.shared.records.recovery_records import (
 )
 
 Tasks = dict[Target, RecoveryTask]  # they run at the same time
+COPIED_DISK_PAGE = "docs/restore.md#continue-from-a-copied-disk"
 
 
 @frozen_dataclass
@@ -140,6 +141,21 @@ class Situation:
             copy = self.surveys[server].set_aside
             if copy and (not swarm_ids or copy.files.swarm_id in swarm_ids):
                 copies[server] = copy
+        return copies
+
+    @cached_property
+    def quarantined(self) -> list[tuple[Target, SetAsideSwarm]]:
+        """The states from copied disks, of Swarms whose log no server has otherwise.
+
+        They are never put back automatically. Their age is unknown, and the machine whose disk was
+        copied may still lead that Swarm, under the same node id, where no other node can see it.
+        """
+        files = [self.swarm(server).files for server in self.servers]
+        managed = {each.swarm_id for each in files if each and each.log_end}
+        copies = []
+        for server in self.servers:
+            own = self.surveys[server].quarantined
+            copies += [(server, copy) for copy in own if copy.files.swarm_id not in managed]
         return copies
 
     def put_back_tasks(self) -> Tasks:
@@ -282,6 +298,7 @@ class Situation:
                 f"and run: {restore}"
             )
         restore = f"switch the servers off, list new machines in a FILE, and run: {restore}"
+        self._check_quarantine(restore)
         if self.is_native and self.swarm_source is None:
             raise RefusedError(f"no server that answers has the Swarm's log: {restore}")
         if len(self._swarm_ids) > 1:
@@ -299,6 +316,21 @@ class Situation:
                 )
         self._check_daemons()
         self._check_connections()
+
+    def _check_quarantine(self, restore: str) -> None:
+        """Refuse if a copied disk has the Swarm that the servers lack, or that a worker is in."""
+        files = [self.swarm(worker).files for worker in self.workers]
+        joined = {each.swarm_id for each in files if each}
+        for server, copy in self.quarantined:
+            if self.swarm_source is None or copy.files.swarm_id in joined:
+                raise RefusedError(
+                    one_line(
+                        f"only {server.name} has the Swarm's log, in {copy.directory}, from a "
+                        "copied disk of unknown age. If the original machine still exists, start "
+                        f"it, and list it in {self.directory.machines_file}. If you have a cluster "
+                        f"backup, {restore}. To continue from the copy, see {COPIED_DISK_PAGE}"
+                    )
+                )
 
     def _check_daemons(self) -> None:
         """Refuse if a daemon is only stopped: it may have the newest log, or complete a quorum."""
@@ -347,6 +379,11 @@ class Situation:
                 facts.append("its certificate in the Swarm has expired")
             if facts:
                 yield one_line(f"{machine.name}: {'; '.join(facts)}")
+        for server, copy in self.quarantined:
+            yield one_line(
+                f"{server.name}: its disk is a copy, and {copy.directory} has the state of Swarm "
+                f"{copy.files.swarm_id}, which no server manages; see {COPIED_DISK_PAGE}"
+            )
         for machine, reason in self.silent.items():
             yield one_line(f"{machine.name}: does not answer: {reason}")
         for name in sorted(self.lost.keys() - set(map(_name, self.silent))):

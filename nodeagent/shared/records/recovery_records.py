@@ -144,7 +144,7 @@ class EngineSurvey:
 
 @frozen_dataclass
 class SetAsideSwarm:
-    """A manager's state that `recover` has saved on a server which is now in no Swarm."""
+    """A manager's state that is on a server, but that its Engine does not use."""
 
     directory: str
     files: SwarmFiles
@@ -163,4 +163,5 @@ class Survey:
     swarm: EngineSurvey | None = None  # None: the Swarm is a classic one, or was not asked for
     # Whether it can connect to the servers and managers that it knows, by `ip:port`.
     connections: Mapping[str, bool] = field(default_factory=dict)
-    set_aside: SetAsideSwarm | None = None  # only for `survey-copies`
+    set_aside: SetAsideSwarm | None = None  # by `recover`; only for `survey-copies`
+    quarantined: tuple[SetAsideSwarm, ...] = ()  # at boot, because the disk is a copy

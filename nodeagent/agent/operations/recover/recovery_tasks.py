@@ -7,11 +7,13 @@ again. If a task has stopped Consul, the agent starts it again.
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from nodeagent.agent.boot import quarantined_swarms
 from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.converge.changes import KEEP_MODE, Change, RemoveFile, StartUnit, WriteFile
 from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
@@ -111,14 +113,28 @@ def survey(spec: NodeSpec, host: Host, action: Action = "survey") -> Survey:
         connections[endpoint] = host.network.can_connect(endpoint)
     name = host.network.hostname()
     set_aside = _survey_set_aside(host) if action == "survey-copies" else None
-    return Survey(name, spec.is_server, address, interfaces, consul, swarm, connections, set_aside)
+    quarantined = _survey_quarantine(host) if swarm and spec.is_server else ()
+    found = Survey(name, spec.is_server, address, interfaces, consul, swarm, connections)
+    return replace(found, set_aside=set_aside, quarantined=quarantined)
 
 
 def _survey_set_aside(host: Host) -> SetAsideSwarm | None:
     """Return the copy that an Engine which is in no Swarm can continue from, if there is one."""
     copy = None if _read_membership(host) else swarm_copies.newest_set_aside(host)
-    if copy is None:
-        return None
+    return _read_copy(host, copy) if copy else None
+
+
+def _survey_quarantine(host: Host) -> tuple[SetAsideSwarm, ...]:
+    """Return the managers' states that came with a copied disk, unless they cannot be read."""
+    copies = []
+    for directory in quarantined_swarms(host):
+        with contextlib.suppress(HostError):
+            copies.append(_read_copy(host, directory))
+    return tuple(filter(None, copies))
+
+
+def _read_copy(host: Host, copy: Path) -> SetAsideSwarm | None:
+    """Describe a copy of an Engine's Swarm state; None if it has no manager's log."""
     files = host.engine_program.swarm_files(copy)
     if files.log_end is None:
         return None
