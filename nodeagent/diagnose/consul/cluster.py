@@ -45,7 +45,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import LAPTOP, safe
+from nodeagent.shared.fixes import LAPTOP, safe, stops
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.recovery_records import LostServers
 
@@ -187,6 +187,9 @@ def _check_gossip_key(facts: Facts) -> Iterator[Finding]:
 
 # -- Split clusters
 
+# Each is its cluster's only server, which Consul never makes a follower of the other one.
+LEAVE_OTHER_CLUSTER = stops("nodeagent leave --without-quorum", place="the server that you give up")
+
 
 def _check_split(facts: Facts) -> Iterator[Finding]:
     """Find two clusters in one gossip pool, and servers that are in gossip but not in Raft.
@@ -195,7 +198,6 @@ def _check_split(facts: Facts) -> Iterator[Finding]:
     """
     servers = _alive_servers(facts)
     raft = f"GET /v1/status/peers: {_join_sorted(consul_agent(facts).get('peers') or [])}"
-    look = "nodeagent recover --rejoin  # shows what it would do"
     bootstrap_servers = [server for server in servers if server["is_bootstrap"]]
     voters = set(_raft_addresses(facts))
     outside_raft = [server for server in servers if server["address"] not in voters]
@@ -206,7 +208,8 @@ def _check_split(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=cause,
             evidence=(raft, "GET /v1/agent/members: tag bootstrap"),
-            look=(look,),
+            fix=(LEAVE_OTHER_CLUSTER,),
+            look=("docker service ls  # on each of them, to see which one is your cluster's",),
             explains=BROKEN_WITHOUT_CONSUL,
         )
     elif consul_has_leader(facts) and voters and outside_raft:

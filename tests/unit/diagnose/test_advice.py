@@ -39,7 +39,7 @@ READ_ONLY = re.compile(
     r"|systemctl (cat|list-jobs|status)|\S*consul validate|docker .* consul consul validate"
     r"|sudo nodeagent diagnose|nodeagent changes$|head|systemctl show|systemd-analyze"
     r"|docker (service logs|stats|system df|(image|volume) (inspect|ls))"
-    r"|nodeagent (diagnose|plan|status|validate|recover (\S+ --plan|--rejoin)$))( |$)"
+    r"|nodeagent (diagnose|plan|status|validate|recover \S+ --plan$))( |$)"
     r"|journalctl (?!--vacuum)|\[ "
 )
 # Each other command, and why it does no harm where its cause is still there, or when typed twice.
@@ -89,6 +89,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"docker node update --availability active ", "a drained node takes tasks again"),
     (r"nodeagent reboot \S+ \S+$", "checks the quorums and the data first, and asks"),
     (r"nodeagent recover \S+$", "shows its plan and asks, and keeps a copy of what it replaces"),
+    (r"nodeagent leave --without-quorum$", "refused on the last manager of a Swarm that is in use"),
     (r"docker node demote ", "the Swarm refuses that if it would lose its quorum"),
     (r"nodeagent add .* --replace$", "refused for a machine that is a node of any cluster"),
     (r"docker swarm (leave|unlock)$", "refused where it would lose a manager"),
