@@ -327,7 +327,7 @@ def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | Non
 def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
     """Yield stray copies only while the live copy is available: they may be all that is left."""
     homes = locations.nodes_of(volume)
-    if not all(node.state == "ready" for node in homes):
+    if not homes or not all(volume in (locations.reported_volumes(each) or ()) for each in homes):
         return
     filters = ("-f", f"volume={volume}", "-f", "label=com.docker.swarm.task")
     tasks = shell_command("docker", "ps", "-aq", *filters)

@@ -61,6 +61,10 @@ PROBLEMS: dict[str, Any] = {
         cluster(service("shop_db", on=NODES[:1], replicas=2), copies=NODES[:2]),
         "stray",
     ),
+    "is only on a node without its label": (
+        cluster(service("blog_db", on=()), copies=("birch",)),
+        "",
+    ),
     "had a copy for each replica": (cluster(STOPPED, copies=NODES, per_node=("data",)), ""),
 }
 
