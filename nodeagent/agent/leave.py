@@ -53,6 +53,7 @@ from nodeagent.shared.disruption import (
 )
 from nodeagent.shared.records.drain_records import LEAVE, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.shared.records.volume_records import Grant
 from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.spec.spec import NodeSpec
@@ -114,7 +115,10 @@ def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> 
     plan = start_system_engine(state)
     if plan or without_quorum:
         return plan
-    return start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
+    hint = f"; to leave anyway: {_LEAVE_ANYWAY}"
+    if state.was_server:  # without a leader, it may have the only copy of Consul's newest data
+        hint = f"; if the quorum is lost, on your computer: {laptop_command(spec.cluster)}"
+    return start_consul(state, hint)
 
 
 def _block_on_last_copy(spec: NodeSpec) -> Plan:

@@ -136,8 +136,13 @@ def word(node: str, text: str) -> dict[str, Entry]:
         ),
         pytest.param(
             replace(BASE, leader="", entries=None, voters=(), alive=(), services=()),
+            ["wait Consul to have a leader, or no other node learns of this; if the quorum is "
+             "lost, on your computer: nodeagent recover demo"], id="no-quorum",
+        ),
+        pytest.param(
+            replace(WAS_WORKER, leader="", entries=None, voters=(), alive=(), services=()),
             ["wait Consul to have a leader, or no other node learns of this; to leave anyway: "
-             "nodeagent leave --without-quorum"], id="no-quorum",
+             "nodeagent leave --without-quorum"], id="no-quorum-on-a-worker",
         ),
         pytest.param(
             replace(BASE, consul_answers=False, leader="", containers={"consul": "exited"}),
