@@ -18,7 +18,7 @@ from typing import IO, Any
 import pytest
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cycle import apply_change, run_cycle
+from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.operations.recover import recovery_tasks
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records, paths
@@ -77,6 +77,7 @@ class ShellToWorld(Shell):
     """Passes tasks and specs on to the simulated machines, and takes their status from there."""
 
     world: World = field(default_factory=World)
+    apply: Apply = apply_change
 
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
         machine = self.world.machines[node.hostname]
@@ -114,7 +115,7 @@ class ShellToWorld(Shell):
         self.commands_left -= 1
         if self.commands_left < 0:
             raise Killed
-        apply_change(change, host)
+        self.apply(change, host)
 
     def _install(self, node: Node, release_file: str, files: dict[str, str]) -> None:
         super()._install(node, release_file, files)
