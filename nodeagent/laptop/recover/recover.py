@@ -378,12 +378,15 @@ class Recovery:
         return replace(situation, surveys={**situation.surveys, **with_copies})
 
     def _survey_consul(self, before: Situation) -> Situation:
-        """Survey Consul after the new specs. At new addresses, it may regain its quorum unaided."""
+        """Survey Consul after the new specs. At new addresses, it may regain its quorum unaided.
+
+        The agents restart Consul for those specs, so a refusal counts only if its cause persists.
+        """
         present = self._wait("Consul to start", "survey-consul", _servers_with_stopped_consul)
         may_elect = before.moved and len(before.servers) >= MIN_SELF_CORRECTING_SERVERS
         clock = self.cluster.clock
         for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
-            if present.consul_leader or not may_elect:
+            if present.consul_leader or not (may_elect or _is_refused(present)):
                 break
             present = self._survey("survey-consul")
         if not present.consul_leader:
@@ -497,6 +500,14 @@ class Recovery:
 
     def _arguments(self, machine: Target, task: RecoveryTask) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")
+
+
+def _is_refused(situation: Situation) -> bool:
+    try:
+        situation.check()
+    except RefusedError:
+        return True
+    return False
 
 
 def _servers_with_stopped_consul(situation: Situation) -> list[Target]:

@@ -273,6 +273,22 @@ def test_the_survey_outlasts_consuls_first_minute_without_a_leader(
     assert sum("no answer within 10 s" in line for line in site.laptop.said) == 1
 
 
+def test_a_consul_that_restarts_for_its_new_spec_is_not_taken_for_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    site = three_of_five()
+    before, consul = site.texts(), site["server2"].consul
+    is_open, refusals = consul.is_rpc_port_open, iter([False])
+
+    def refuse_once(address: str) -> bool:
+        is_restarting = address == "10.0.0.1" and site["server1"].spec.servers == 2
+        return next(refusals, is_open(address)) if is_restarting else is_open(address)
+
+    monkeypatch.setattr(consul, "is_rpc_port_open", refuse_once)
+    site.follow_plan()
+    assert_recovered(site, before)
+
+
 def test_a_task_begins_again_when_consul_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     site = two_of_three()
     before, apply = site.texts(), site.shell._apply
