@@ -114,7 +114,7 @@ class RemoteServices:
                 except HostError as error:
                     errors[server] = error
         causes = "; ".join(describe_error(server, error) for server, error in errors.items())
-        hint = f"see {self.cluster.directory.command('diagnose')}"
+        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
         raise HostError("list", "the services", f"no server answers for the Swarm: {causes}", hint)
 
 

@@ -6,13 +6,13 @@ They are in the order in which one fault causes the next.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import error_texts, paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
@@ -283,7 +283,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
         service = f"the Swarm's service {name}" if name else "a service of the Swarm"
         look = f"docker service ls | grep ':{port}->'"
         if name:
-            look = f"docker service inspect --pretty {shlex.quote(name)}"
+            look = shell_command("docker", "service", "inspect", "--pretty", name)
         yield failure(
             cause=f"{service} publishes port {port} and receives the traffic for Consul",
             evidence=(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import itertools
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from nodeagent.core import json_records, paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import CLOCK, SPEC, STATUS
 from nodeagent.diagnose.consul.facts import (
     BROKEN_BY_OTHER_MEMBER,
@@ -558,8 +558,8 @@ def _check_autopilot(facts: Facts) -> Iterator[Finding]:
 
 def _lost_servers_finding(facts: Facts, lost: LostServers, voters: list[str]) -> Finding:
     cluster = facts[SPEC].get("cluster", "CLUSTER")
-    forget = shlex.join(
-        ["nodeagent", "consul", cluster, "kv", "delete", keys_of(cluster).lost_servers]
+    forget = shell_command(
+        "nodeagent", "consul", cluster, "kv", "delete", keys_of(cluster).lost_servers
     )
     return warning(
         cause=lost.describe(voters),

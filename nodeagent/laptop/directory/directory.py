@@ -162,10 +162,6 @@ class ClusterDirectory:
     path: Path
     files: Files
 
-    def command(self, subcommand: str, *words: str) -> str:
-        """Return the command line that the user types to run a subcommand for this cluster."""
-        return shell_command("nodeagent", subcommand, self.path, *words)
-
     @property
     def machines_file(self) -> Path:
         return self.path / "machines.txt"

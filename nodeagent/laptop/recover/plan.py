@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -290,7 +290,7 @@ class Situation:
 
     def check(self) -> None:
         """Raise RefusedError, with the next step, if a recovery could not work or would do harm."""
-        restore = self.directory.command("restore", "--machines", "FILE")
+        restore = shell_command("nodeagent", "restore", self.directory.path, "--machines", "FILE")
         if not self.servers:
             raise RefusedError(
                 f"no server answers: start one, or correct its line in "
@@ -339,9 +339,10 @@ class Situation:
             is_consul_down = not (survey.consul.is_running or survey.consul.damage)
             is_engine_down = survey.swarm is not None and not survey.swarm.is_running
             if survey.address and (is_consul_down or is_engine_down):
+                diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                 raise RefusedError(
                     f"{'Consul' if is_consul_down else 'Docker'} does not run on {server.name}, "
-                    f"which has to be fixed first: {self.directory.command('diagnose')}"
+                    f"which has to be fixed first: {diagnose}"
                 )
 
     def _check_connections(self) -> None:
@@ -362,9 +363,10 @@ class Situation:
                 has_leader = self.swarm_leader if is_swarms else self.consul_leader
                 is_listening = owner and self.surveys[owner].connections.get(endpoint)
                 if owner and is_listening and not is_open and not has_leader:
+                    diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                     raise RefusedError(
                         f"{server.name} cannot reach {owner.name} at {endpoint}, which has to be "
-                        f"fixed first: {self.directory.command('diagnose')}"
+                        f"fixed first: {diagnose}"
                     )
 
     # -- Descriptions

@@ -14,7 +14,7 @@ from functools import partial
 from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
@@ -112,7 +112,7 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
     are_all_named = set(lost) <= set(map(short_hostname, request.gone))
     if request.is_plan or not (is_asked or (request.is_confirmed and are_all_named)):
         options = [word for name in lost for word in ("--gone", name)]
-        command = cluster.directory.command("recover", *options, "--yes")
+        command = shell_command("nodeagent", "recover", cluster.directory.path, *options, "--yes")
         if lost:
             cluster.say(
                 f"Nothing was changed. Once those servers are permanently off, run: {command}"
@@ -152,7 +152,8 @@ def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool
     left += recovery.describe_lost_volumes(situation)
     states = recovery.states
     if waiting := [each.name for each in states if states[each].status.state != "ready"]:
-        left.append(f"Not ready: {', '.join(waiting)}; see {cluster.directory.command('diagnose')}")
+        diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
+        left.append(f"Not ready: {', '.join(waiting)}; see {diagnose}")
     for line in left:
         cluster.say(line)
     if situation.is_native and not (left or is_plan):  # an earlier run may have stopped for them
@@ -232,11 +233,14 @@ class Recovery:
 
     def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
         """Return lines about the nodes that could not be recovered, with the commands for them."""
-        cluster, recover = self.cluster, self.cluster.directory.command("recover")
+        cluster = self.cluster
+        recover = shell_command("nodeagent", "recover", cluster.directory.path)
         listed = {each.name for each in self.cluster.directory.machines()}
         lines = []
         for name in (machine.name for machine in situation.silent if machine.name in listed):
-            remove = cluster.directory.command("remove", name, "--destroyed")
+            remove = shell_command(
+                "nodeagent", "remove", cluster.directory.path, name, "--destroyed"
+            )
             lines.append(
                 f"When {name} is back, run: {recover}\nIf it is permanently lost, run: {remove}"
             )
@@ -245,7 +249,9 @@ class Recovery:
             if not broken:
                 return lines
         machines_file = cluster.directory.machines_file
-        remove = cluster.directory.command("remove", broken[0], "--destroyed")
+        remove = shell_command(
+            "nodeagent", "remove", cluster.directory.path, broken[0], "--destroyed"
+        )
         return [
             *lines,
             f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
@@ -408,7 +414,9 @@ class Recovery:
             for machine in set(late) - reported:
                 self.cluster.say(Progress.of(machine.name, f"wait for {awaited}"))
             reported.update(late)
-        raise _WaitTimedOut(late[0], awaited, self.cluster.directory.command("diagnose"))
+        raise _WaitTimedOut(
+            late[0], awaited, shell_command("nodeagent", "diagnose", self.cluster.directory.path)
+        )
 
     def _wait_for_gossip(self) -> None:
         try:
@@ -445,7 +453,7 @@ class Recovery:
                 return self._ask(action, machine)
             if waited_s < POLL_S:
                 self.cluster.say(Progress.of(machine.name, f"try again: {failure_cause(answer)}"))
-        hint = f"see {self.cluster.directory.command('diagnose')}"
+        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 
     def _send_release(self, machine: Target) -> None:

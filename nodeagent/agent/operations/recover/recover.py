@@ -46,6 +46,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 from nodeagent.agent.steps import consul, node_spec
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
@@ -535,8 +536,8 @@ def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
 
 
 def _recover_command(gone: tuple[str, ...]) -> str:
-    options = [f"--gone {name}" for name in gone]
-    return " ".join(["sudo nodeagent recover --yes", *options])
+    options = [word for name in gone for word in ("--gone", name)]
+    return shell_command("sudo", "nodeagent", "recover", "--yes", *options)
 
 
 def _later_changes(
