@@ -23,7 +23,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
-from typing import ClassVar, TextIO
+from typing import Any, ClassVar, TextIO, cast
 
 from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser, with_current_command
@@ -33,6 +33,13 @@ from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
 __all__ = ["main", "make_parser"]
+
+# With Python's 700, searching for cycles takes a tenth of the time of imports and long listings.
+OBJECTS_PER_COLLECTION = 50_000
+
+# Optional modules that shutil, tarfile, uuid and PyYAML load. The agent uses none of them, and they
+# would take 1 MB of its memory.
+UNUSED_BY_AGENT = ("bz2", "lzma", "_uuid", "yaml.cyaml")
 
 log = logging.getLogger("nodeagent")
 
@@ -48,6 +55,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:  # the process ends with the command
         argv = sys.argv[1:]
         atexit.register(gc.freeze)  # or Python would free each imported object before it exits
+        if argv[:1] == ["run"]:
+            sys.modules.update(dict.fromkeys(UNUSED_BY_AGENT, cast(Any, None)))  # ImportError
     standard_streams.prepare(_wrap_errors)
     exit_code: int = Exit.OK
     try:
@@ -87,6 +96,8 @@ def _run(argv: Sequence[str]) -> int:
             if arguments.command_name is None:
                 parser.print_help(sys.stderr)
                 return Exit.USAGE
+            if arguments.command_name != "run":  # the agent has to stay small, and not fast
+                gc.set_threshold(OBJECTS_PER_COLLECTION)
             _set_up_log(arguments.command_name, is_verbose=arguments.verbose)
             is_changing = _changes_something(arguments)
             if is_changing:

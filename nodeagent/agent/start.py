@@ -139,6 +139,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
         with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
             threads.serve_socket(paths.STEPS_SOCKET, step_states.observe_step_states)
             threads.serve_socket(paths.PLAN_SOCKET, step_states.report_plans)
+        gc.collect()
         gc.freeze()  # later collections skip the imported objects, too
         gc.enable()
         loop.run(until=_start_when_ready(start_background_threads))

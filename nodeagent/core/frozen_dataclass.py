@@ -34,6 +34,8 @@ def frozen_dataclass(cls: Any = None, /, *, kw_only: bool = False) -> Any:
     """Make a class a frozen dataclass. A field cannot have `init=False` or its own `hash`."""
     if cls is None:
         return partial(frozen_dataclass, kw_only=kw_only)
+    # For a missing docstring, `dataclass` would compute a signature, which leaves 20 kB of garbage.
+    cls.__doc__ = cls.__doc__ or cls.__name__
     dataclass(init=False, repr=False, eq=False, kw_only=kw_only)(cls)
     cls.__init__ = _make_init(cls)
     cls.__eq__, cls.__hash__ = _make_eq_and_hash(cls)

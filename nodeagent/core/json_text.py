@@ -54,17 +54,17 @@ def valid_seconds(value: Any) -> float:
     return time_s
 
 
-def parse_response(text: str) -> Any:
+def parse_response(text: str, hook: Callable[[dict[str, Any]], Any] | None = None) -> Any:
     """Return the value in a response of Consul or an Engine, with null for parts nested too deeply.
 
     Such a response embeds data from many sources. Root on a worker can register a service whose
     proxy configuration has a thousand levels, and that must not keep the servers from reading all
-    other services. Raises ValueError for invalid JSON.
+    other services. Raises ValueError for invalid JSON. `hook` is json's `object_hook`.
     """
     try:
-        return json.loads(text)
+        return json.loads(text, object_hook=hook)
     except RecursionError:
-        return json.loads(_without_deep_parts(text))
+        return json.loads(_without_deep_parts(text), object_hook=hook)
 
 
 def _without_deep_parts(text: str) -> str:

@@ -17,7 +17,6 @@ nodes restart together. So the quorums and the data are checked as well (`disrup
 from __future__ import annotations
 
 import os
-import platform
 import re
 import time
 
@@ -124,4 +123,4 @@ def describe_user(now: float) -> str:
     names = [os.environ.get(variable) for variable in ("SUDO_USER", "USER", "LOGNAME")]
     user = next(filter(None, names), "somebody")
     minute = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(now))
-    return one_line(f"{user} on {platform.node()}, {minute}")
+    return one_line(f"{user} on {os.uname().nodename}, {minute}")

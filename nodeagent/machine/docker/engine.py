@@ -16,13 +16,14 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer, Secret, without_tokens
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.docker.containers import RunningContainer, ingress_service
 from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.docker.responses import (
+    parse_json,
     parse_log_lines,
     parse_swarm_info,
     parse_swarm_node,
@@ -265,7 +266,7 @@ class DockerDaemon:
     def query(self, path: str) -> Any:
         with self._call(f"read {path.partition('?')[0]} from") as client, _ignore_not_found():
             response = client.get(f"{client.base_url}/v{client.api_version}{path}")
-            return json_text.parse_response(response.content.decode("utf-8", "replace"))
+            return parse_json(response.content)
         return None
 
     def swarm_services(self) -> tuple[SwarmService, ...]:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import binascii
 from pathlib import Path
+from typing import Any
 
+from nodeagent.core import json_text
 from nodeagent.core.port_numbers import VXLAN_PORT
 from nodeagent.machine.model import JsonObject, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -84,6 +86,30 @@ def _cluster_id_in_certificate(data_root: Path) -> str:
     # The issuer, which precedes the subject, has no O. The value's type and length are a byte each.
     _, _, value = contents.partition(_ORGANIZATION_OID)
     return value[2 : 2 + value[1]].decode("utf-8", "replace") if value else ""
+
+
+def parse_json(content: bytes) -> Any:
+    """Return the value in a response; raises ValueError.
+
+    Each task contains its spec and its networks. Equal ones become one object while they are read,
+    or the agent's memory would grow with the size of a spec times the number of tasks.
+    """
+    seen: dict[tuple[str, str], list[object]] = {}
+
+    def share(entry: JsonObject, key: str, owner: object) -> None:
+        known = seen.setdefault((key, str(owner)), [])
+        if entry[key] not in known:
+            known.append(entry[key])
+        entry[key] = known[known.index(entry[key])]
+
+    def share_parts(entry: JsonObject) -> JsonObject:
+        if "ServiceID" in entry and "Spec" in entry:
+            share(entry, "Spec", entry["ServiceID"])
+        elif "Addresses" in entry and isinstance(entry.get("Network"), dict):
+            share(entry, "Network", entry["Network"].get("ID"))
+        return entry
+
+    return json_text.parse_response(content.decode("utf-8", "replace") or "null", share_parts)
 
 
 def parse_swarm_node(entry: JsonObject) -> SwarmNode:

@@ -27,6 +27,7 @@ from docker.errors import DockerException, StreamParseError
 from docker.transport.unixconn import UnixHTTPConnectionPool
 
 from nodeagent.core import json_text
+from nodeagent.machine.docker.responses import parse_json
 from nodeagent.machine.network.api_errors import ApiError
 from nodeagent.machine.network.http_session import PoolSession, unwrapped_errors
 
@@ -95,10 +96,9 @@ class EngineClient(docker.APIClient, PoolSession):
 
     def _result(self, response: requests.Response, json: bool = False, binary: bool = False) -> Any:
         """Decode a response for the SDK, with the limit on the depth of JSON."""
-        if binary:
-            return response.content
-        text = response.content.decode("utf-8", "replace")
-        return json_text.parse_response(text or "null") if json else text
+        if json:
+            return parse_json(response.content)
+        return response.content if binary else response.content.decode("utf-8", "replace")
 
 
 class _RaisingClient(EngineClient):

@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode
@@ -31,7 +32,6 @@ from nodeagent.agent.features.volume_backups.restore_events import (
 from nodeagent.core.quantities import DAY_S, MINUTE_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import meets_constraints
-from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
@@ -53,6 +53,9 @@ from nodeagent.shared.records.volume_records import (
 )
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.pins import has_pin
+
+if TYPE_CHECKING:
+    from nodeagent.machine.swarm.raft_store import SwarmStore
 
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S

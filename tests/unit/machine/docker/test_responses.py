@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.docker.responses import parse_swarm_info
+from nodeagent.machine.docker.responses import parse_json, parse_swarm_info
 
 
 @pytest.mark.parametrize(
@@ -24,3 +25,15 @@ def test_the_state_error_is_stale_if_the_node_runs_and_has_no_message(
     info = {"Swarm": {"LocalNodeState": state, "NodeID": node_id, "Error": error}}
     swarm = parse_swarm_info(info, tmp_path)
     assert (swarm.state, swarm.has_stale_error) == expected
+
+
+def test_equal_specs_and_networks_of_tasks_are_kept_once() -> None:
+    attachments = [{"Network": {"ID": "n1"}, "Addresses": ["10.0.1.2/24"]}]
+    tasks = [
+        {"ServiceID": "web", "Spec": {"ForceUpdate": n % 2}, "NetworksAttachments": attachments}
+        for n in range(10)
+    ]
+    parsed = parse_json(json.dumps(tasks).encode())
+    assert parsed == tasks
+    assert len({id(task["Spec"]) for task in parsed}) == 2
+    assert len({id(task["NetworksAttachments"][0]["Network"]) for task in parsed}) == 1
