@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,8 +28,12 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
 
 
-def open_cluster(path: Path) -> RemoteCluster:
-    """Return the cluster of this directory; raises UsageError if it lists no machines."""
+def open_cluster(path: Path, first_read: Sequence[str] = ()) -> RemoteCluster:
+    """Return the cluster of this directory; raises UsageError if it lists no machines.
+
+    The login to its first server begins at once, so call this before importing other modules.
+    For `first_read`, see `SshClient.prepare`.
+    """
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.ssh.client import SshClient
@@ -45,7 +49,7 @@ def open_cluster(path: Path) -> RemoteCluster:
         )
     client = SshClient(directory.known_hosts_file)
     for first_server in [each for each in machines if each.role == "server"][:1]:
-        client.prepare(first_server.ssh)  # most commands ask it first
+        client.prepare(first_server.ssh, *first_read)  # most commands ask it first
 
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.ssh.cluster import RemoteCluster

@@ -46,11 +46,11 @@ def add_to(commands: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 whatever the services' states are, or 6 if the volumes' records are unreadable."""
+    cluster = open_cluster(arguments.directory)
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.core.json_records import to_json
     from nodeagent.laptop.applications.ps import read_overview
 
-    cluster = open_cluster(arguments.directory)
     directory = cluster.directory.path
     overview = read_overview(cluster, arguments.name)
     if arguments.json:

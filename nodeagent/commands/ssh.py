@@ -40,18 +40,18 @@ def add_to(commands: Any) -> None:
 
 
 def run_ssh(arguments: argparse.Namespace) -> int:
+    cluster = open_cluster(arguments.directory)
     from nodeagent.laptop import sessions
 
-    cluster = open_cluster(arguments.directory)
     return sessions.run_on_node(
         cluster, arguments.node, arguments.command, has_terminal=_has_terminal()
     )
 
 
 def run_exec(arguments: argparse.Namespace) -> int:
+    cluster = open_cluster(arguments.directory)
     from nodeagent.laptop import sessions
 
-    cluster = open_cluster(arguments.directory)
     if arguments.new:
         from nodeagent.laptop.applications.one_off import run_in_new_container
 

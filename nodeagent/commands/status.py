@@ -209,11 +209,11 @@ def _node_status_source(arguments: argparse.Namespace) -> _StatusSource:
 
 def _cluster_status_source() -> _StatusSource:
     from nodeagent.machine.probes.local_probes import LocalProbes
-    from nodeagent.shared.reports import cluster_status
+    from nodeagent.shared.reports import cluster_status, cluster_table
 
     return _StatusSource(
         read=partial(cluster_status.read, LocalProbes()),
-        text=cluster_status.format_table,
+        text=cluster_table.format_table,
         message=_cluster_message,
         states=_cluster_states,
         poll_s=CLUSTER_POLL_S,
@@ -221,9 +221,10 @@ def _cluster_status_source() -> _StatusSource:
 
 
 def _remote_status_source(arguments: argparse.Namespace) -> _StatusSource:
+    first_read = (paths.RUN_NODEAGENT, "status", "--cluster", "--json")
+    cluster = open_cluster(arguments.directory, () if arguments.node else first_read)
     from nodeagent.laptop.status import ClusterStatusReader, NodeStatusReader
 
-    cluster = open_cluster(arguments.directory)
     if arguments.node is None:
         reader = ClusterStatusReader(cluster)
         return _StatusSource(

@@ -35,8 +35,8 @@ def _port(lowest: int, text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    cluster = open_cluster(arguments.directory)
     from nodeagent.laptop.applications.tunnel import Tunnel
 
-    cluster = open_cluster(arguments.directory)
     tunnel = Tunnel(cluster, arguments.service, arguments.port, arguments.node)
     tunnel.run(arguments.port if arguments.local is None else arguments.local)

@@ -71,3 +71,11 @@ def version_numbers(version: str) -> tuple[int, ...]:
     is split into several.
     """
     return tuple(int(number) for number in re.findall("[0-9]{1,18}", version))
+
+
+def majority(voters: int) -> int:
+    """Return how many of these voters Raft needs to elect a leader and to commit a write.
+
+    It applies to Consul's servers and to the managers of a native Swarm, which each run Raft.
+    """
+    return voters // 2 + 1

@@ -10,9 +10,9 @@ from typing import IO
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
-    RUN_NODEAGENT,
     NoMachineAnswers,
     RemoteCluster,
     describe_error,

@@ -18,7 +18,6 @@ from nodeagent.laptop.ssh.cluster import (
     first_answer,
     listed_servers,
 )
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
@@ -63,7 +62,7 @@ def run_on_node(
 
 
 def _log_in(cluster: RemoteCluster, machine: Target) -> None:
-    cluster.shell.run(machine.ssh, "true", timeout_s=COMMAND_TIMEOUT_S)
+    cluster.shell.confirm(machine.ssh)
 
 
 def run_in_task(

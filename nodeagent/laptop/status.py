@@ -25,7 +25,7 @@ from nodeagent.laptop.ssh.cluster import (
 )
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.records.encryption_records import Phase
-from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.reports import cluster_table
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text
 
 TIMEOUT_S = 25.0  # ssh connects within 10 s, and each request of `status` times out after 1 or 2 s
@@ -229,10 +229,10 @@ class ClusterStatusReader:
                 each for each, e in self._error.errors.items() if isinstance(e, RemoteCommandFailed)
             ]
             if answering and lacks_majority(self._cluster.machines, answering):
-                lines += wrap_paragraph(cluster_status.RECOVER_ADVICE.format(recover), columns)
+                lines += wrap_paragraph(cluster_table.RECOVER_ADVICE.format(recover), columns)
             return _join_lines(lines)
         machine = self._machines[0]
-        table = cluster_status.format_table(
+        table = cluster_table.format_table(
             status,
             columns,
             services_command=machine.login.command_line("nodeagent services"),

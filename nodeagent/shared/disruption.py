@@ -19,7 +19,7 @@ from typing import Literal
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.responses import majority
+from nodeagent.core.quantities import majority
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService

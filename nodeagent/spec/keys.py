@@ -18,8 +18,7 @@ from typing import Any, Literal
 
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import duration_s
-from nodeagent.machine.consul.responses import majority
+from nodeagent.core.quantities import duration_s, majority
 from nodeagent.spec import engine_options, value_types
 
 KEY_PREFIX = "nodeagent/{}/"  # in Consul's KV store, with the cluster's name

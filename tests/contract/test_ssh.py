@@ -206,7 +206,9 @@ def next_command(owner: Owner, script: str = "echo $PPID") -> str:
 
 
 @pytest.fixture
-def known_key(owner: Owner) -> Path:
+def known_key(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(connections, "MAX_AGE_S", 10**10)  # so that no period ends in a test
+    monkeypatch.setattr(connections, "MAX_SILENCE_S", 60)  # a busy box is not a silent machine
     key = new_key(owner.home, "host")
     owner.cluster_hosts.write_text(owner.name_of(key))
     return key
@@ -215,7 +217,6 @@ def known_key(owner: Owner) -> Path:
 def test_a_second_command_needs_no_login_unless_something_has_changed(
     owner: Owner, known_key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "MAX_AGE_S", 10**10)
     with owner.machine(known_key):
         assert next_command(owner) == next_command(owner)
         assert logins(owner) == 1
@@ -253,14 +254,26 @@ def test_a_connection_that_has_gone_silent_is_not_used(
     owner: Owner, known_key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a suspension of the laptop: nothing has closed it, and nothing answers on it."""
-    monkeypatch.setattr(connections, "MAX_AGE_S", 10**10)
     with owner.machine(known_key):
         silent = int(next_command(owner))
         os.kill(silent, signal.SIGSTOP)
-        assert int(next_command(owner)) != silent
+        with monkeypatch.context() as patched:
+            patched.setattr(connections, "MAX_SILENCE_S", 1)
+            assert int(next_command(owner)) != silent
         next_command(owner)
         assert logins(owner) == 2
         os.kill(silent, signal.SIGKILL)
+
+
+def test_a_first_read_is_started_early_and_runs_once(owner: Owner, known_key: Path) -> None:
+    count = owner.home / "count"
+    script = f"echo >>{count}; wc -l <{count}"
+    with owner.machine(known_key):
+        next_command(owner)
+        client = SshClient(owner.cluster_hosts)
+        client.prepare(HERE, script)
+        wait_until(count.exists, 30, "the script to start")
+        assert [client.run(HERE, script, timeout_s=30) for _ in range(2)] == ["1\n", "2\n"]
 
 
 def test_a_directory_that_others_can_enter_gets_no_socket(owner: Owner) -> None:

@@ -53,8 +53,7 @@ from nodeagent.agent.steps.deferred import ADOPTED_META_KEY
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import format_duration
-from nodeagent.machine.consul.responses import majority
+from nodeagent.core.quantities import format_duration, majority
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes

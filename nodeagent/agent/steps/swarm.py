@@ -44,8 +44,7 @@ from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import DAY_S
-from nodeagent.machine.consul.responses import majority
+from nodeagent.core.quantities import DAY_S, majority
 from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode

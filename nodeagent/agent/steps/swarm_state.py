@@ -21,7 +21,7 @@ from nodeagent.agent.steps.surviving_worker import (
 )
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.responses import majority
+from nodeagent.core.quantities import majority
 from nodeagent.machine.model import (
     ABSENT,
     MANAGER_SERVICE,

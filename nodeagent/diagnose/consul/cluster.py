@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.control_characters import shell_command
+from nodeagent.core.quantities import majority
 from nodeagent.diagnose.collect import CLOCK, SPEC, STATUS
 from nodeagent.diagnose.consul.facts import (
     BROKEN_BY_OTHER_MEMBER,
@@ -35,7 +36,7 @@ from nodeagent.diagnose.consul.facts import (
     warning_if_leader,
 )
 from nodeagent.diagnose.steps import step_finding
-from nodeagent.machine.consul.responses import WRONG_GOSSIP_KEY, majority
+from nodeagent.machine.consul.responses import WRONG_GOSSIP_KEY
 from nodeagent.shared.findings import (
     Facts,
     Finding,

@@ -9,6 +9,7 @@ from nodeagent.agent.features import wireguard
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import majority
 from nodeagent.diagnose.collect import HOST_NAME, SPEC, Context, FactSource
 from nodeagent.diagnose.consul.cluster import alive_members
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT
@@ -16,7 +17,6 @@ from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
 from nodeagent.diagnose.steps import find_step
 from nodeagent.diagnose.swarm.membership import SWARM_ENGINE, read_swarm_view
 from nodeagent.diagnose.use.aside import finishing_fixes
-from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode

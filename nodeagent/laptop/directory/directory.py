@@ -30,7 +30,6 @@ from nodeagent.laptop.directory.fingerprints import (
 )
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.user_data import check_own, merge_cloud_config
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import document, editing, keys, spec
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Restore
@@ -183,12 +182,16 @@ class ClusterDirectory:
 
     def check_own_cloud_config(self) -> None:
         """Raise SpecError if there is a cloud-config.yaml that cannot be merged."""
+        from nodeagent.laptop.user_data import check_own  # which the daily commands do not load
+
         own = self.files.read(self._cloud_config_file)
         if own is not None:
             check_own(own, str(self._cloud_config_file))
 
     def with_own_cloud_config(self, user_data: str) -> str:
         """Return user-data merged with the user's cloud-config.yaml, if there is one."""
+        from nodeagent.laptop.user_data import merge_cloud_config
+
         own = self.files.read(self._cloud_config_file)
         if own is None:
             return user_data

@@ -18,11 +18,11 @@ from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import majority
 from nodeagent.core.redaction import REDACTED
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.machine.consul.responses import majority
 from nodeagent.shared.consul_version import format_version, requested_version
 from nodeagent.shared.disruption import Disruption
 from nodeagent.spec import daemon_json, editing, spec, value_types

@@ -11,16 +11,15 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import cached_property
-from typing import IO, Any, BinaryIO, TypeVar
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypeVar
 
-from nodeagent.core import json_records, json_text, paths
+from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import Exit, HostError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.inspector import SshInspector
-from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.messages import relayed_line
 from nodeagent.laptop.ssh.parallel import (
     CHANGE_TIMEOUT_S,
@@ -28,15 +27,18 @@ from nodeagent.laptop.ssh.parallel import (
     HEAD_START_S,
     in_parallel,
 )
-from nodeagent.laptop.ssh.readiness import StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode
 
+if TYPE_CHECKING:  # the daily commands do not load these
+    from nodeagent.laptop.ssh.inspector import SshInspector
+    from nodeagent.laptop.ssh.installer import SshInstaller
+    from nodeagent.laptop.ssh.readiness import StatusWatcher
+
 T = TypeVar("T")
-RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 COMMAND_NOT_FOUND = 127  # the shell's exit code
 _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
@@ -60,14 +62,20 @@ class RemoteCluster:
 
     @cached_property
     def inspector(self) -> SshInspector:
+        from nodeagent.laptop.ssh.inspector import SshInspector
+
         return SshInspector(self.shell, self.clock, self.say)
 
     @cached_property
     def watcher(self) -> StatusWatcher:
+        from nodeagent.laptop.ssh.readiness import StatusWatcher
+
         return StatusWatcher(self.shell, self.clock, self.say)
 
     @cached_property
     def installer(self) -> SshInstaller:
+        from nodeagent.laptop.ssh.installer import SshInstaller
+
         return SshInstaller(self.shell, self.clock, self.say, self.watcher)
 
     @property

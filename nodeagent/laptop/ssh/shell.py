@@ -154,6 +154,12 @@ class CheckedShell:
         except HostError as error:
             self._connect_errors[machine] = error
 
+    def confirm(self, machine: str) -> None:
+        """Raise HostError unless the right machine answers now. This takes one request."""
+        self._identities.pop(machine, None)
+        with self._checked(machine):
+            pass
+
     def add_targets(self, targets: Iterable[Target]) -> None:
         """Register machines that may be unlisted, for messages and as sources of the CA."""
         self._targets = self._targets | {target.ssh: target for target in targets}

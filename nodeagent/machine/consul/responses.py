@@ -107,14 +107,6 @@ def raft_servers(stats: JsonObject) -> list[RaftServer]:
     return servers
 
 
-def majority(voters: int) -> int:
-    """Return how many of these voters Raft needs to elect a leader and to commit a write.
-
-    It applies to Consul's servers and to the managers of a native Swarm, which each run Raft.
-    """
-    return voters // 2 + 1
-
-
 # -- Consul's log
 #
 # Most lines have a time, a level and a message: `2026-11-24T02:32:40.123Z [WARN] agent: …`. What

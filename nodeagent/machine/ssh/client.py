@@ -29,8 +29,8 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
-from nodeagent.machine.ssh import interpreter, pipes
-from nodeagent.machine.ssh.connections import MAX_SILENCE_S, Connection
+from nodeagent.machine.ssh import connections, interpreter, pipes
+from nodeagent.machine.ssh.connections import Connection
 from nodeagent.machine.ssh.interpreter import Interpreter, NotStartedError
 from nodeagent.machine.ssh.login import DEFAULT_USER, SESSION_KEEPALIVE_S, Login, RemoteResult
 
@@ -223,8 +223,11 @@ class SshClient:
         self._connections: dict[str, Connection] = {}
         self._locks: dict[str, threading.RLock] = {}
 
-    def prepare(self, machine: str) -> None:
+    def prepare(self, machine: str, *first_read: str) -> None:
         """Begin to log in, and to start Python there, while the caller is still loading.
+
+        `first_read` is a slow script with its arguments, which changes and reveals nothing. It is
+        started now if there is a connection, and the first `call` of it returns its result.
 
         This does nothing if the host key is new, which has to be reported. The first command
         reports any error.
@@ -232,8 +235,13 @@ class SshClient:
 
         def start() -> None:
             with self._lock(machine), contextlib.suppress(HostError, OSError):
-                if machine not in self._connections and self.known_host_key(machine):
-                    self._connection(machine).keep(self._new_interpreter(machine))
+                if machine in self._connections or not self.known_host_key(machine):
+                    return
+                connection = self._connection(machine)
+                if first_read and connection.is_unconfirmed:
+                    command = self._ssh_command(machine, first_read[0], first_read[1:])
+                    connection.started[first_read] = pipes.PipedProgram(command)
+                connection.keep(self._new_interpreter(machine))
 
         threading.Thread(target=start, daemon=True).start()
 
@@ -287,7 +295,8 @@ class SshClient:
             if script in interpreter.PYTHON_SCRIPTS:
                 return self._run_python(machine, stdin.decode(), arguments, deadline)
             command = self._confirmed_command(machine, script, arguments)
-            with contextlib.closing(pipes.PipedProgram(command)) as ssh:
+            started = self._connection(machine).started.pop((script, *arguments), None)
+            with contextlib.closing(started or pipes.PipedProgram(command)) as ssh:
                 ssh.send(stdin, is_last=True)
                 return ssh.wait(deadline)
         except TimeoutError as error:
@@ -304,7 +313,9 @@ class SshClient:
     ) -> RemoteResult:
         connection = self._connection(machine)
         is_unconfirmed = connection.is_unconfirmed
-        start_deadline = time.monotonic() + MAX_SILENCE_S if is_unconfirmed else deadline
+        start_deadline = (
+            time.monotonic() + connections.MAX_SILENCE_S if is_unconfirmed else deadline
+        )
         python = connection.take_interpreter() or self._new_interpreter(machine)
         try:
             result = python.run(source, arguments, deadline, start_deadline)

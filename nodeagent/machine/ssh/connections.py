@@ -15,6 +15,7 @@ import time
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.ssh.interpreter import Interpreter
+from nodeagent.machine.ssh.pipes import PipedProgram
 
 MAX_IDLE_S = 60
 MAX_AGE_S = 600  # at which no new command uses it, so that a revoked key stops working
@@ -35,6 +36,7 @@ class Connection:
         self._socket = os.path.join(_socket_directory(), name)
         #: Whether an earlier command has opened it, and it has not answered this one yet.
         self.is_unconfirmed = os.path.exists(self._socket)
+        self.started: dict[tuple[str, ...], PipedProgram] = {}  # see `SshClient.prepare`
         self._idle: list[Interpreter] = []
 
     @property
@@ -50,6 +52,7 @@ class Connection:
         with contextlib.suppress(OSError):
             os.unlink(self._socket)
         self.is_unconfirmed = False
+        self.started.clear()
         self._idle.clear()
 
     def keep(self, interpreter: Interpreter) -> None:

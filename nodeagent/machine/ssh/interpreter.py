@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import time
-import weakref
 from collections.abc import Sequence
 
 from nodeagent.machine.ssh.login import RemoteResult
@@ -56,13 +55,12 @@ class Interpreter:
 
     def __init__(self, ssh_command: list[str]) -> None:
         self._ssh = PipedProgram(ssh_command)
-        self.close = weakref.finalize(self, self._ssh.close)
         self._has_answered = False
         self._used_at = time.time()  # unlike the monotonic clock, it counts a suspension
 
     @property
     def is_usable(self) -> bool:
-        return self.close.alive and abs(time.time() - self._used_at) < MAX_IDLE_S
+        return self._ssh.close.alive and abs(time.time() - self._used_at) < MAX_IDLE_S
 
     def run(
         self, source: str, arguments: Sequence[str], deadline: float, start_deadline: float
@@ -80,10 +78,10 @@ class Interpreter:
                 exit_code = self._wait_for_end(mark.encode(), deadline)
             result = self._ssh.wait(deadline) if exit_code is None else self._ssh.result(exit_code)
         except BaseException:
-            self.close()
+            self._ssh.close()
             raise
         if exit_code is None:
-            self.close()
+            self._ssh.close()
         self._ssh.output.clear()
         self._ssh.errors.clear()
         self._has_answered, self._used_at = True, time.time()

@@ -6,6 +6,7 @@ import os
 import selectors
 import subprocess
 import time
+import weakref
 from collections.abc import Callable
 
 from nodeagent.machine.ssh.login import RemoteResult
@@ -32,7 +33,8 @@ class PipedProgram:
         os.set_blocking(self._input.fileno(), False)
         self.output, self.errors = bytearray(), bytearray()
         self._open = {self._process.stdout: self.output, self._process.stderr: self.errors}
-        self._pipes = (self._input, *self._open)
+        #: Kills the program if it is still running; at the latest when this object is dropped.
+        self.close = weakref.finalize(self, _kill, self._process)
         self._unsent = memoryview(b"")
         self._is_last_input = False
 
@@ -77,13 +79,6 @@ class PipedProgram:
         output, errors = (each.decode("utf-8", "replace") for each in (self.output, self.errors))
         return RemoteResult(exit_code, output, errors)
 
-    def close(self) -> None:
-        """Kill the program if it is still running."""
-        self._process.kill()
-        self._process.wait()
-        for pipe in self._pipes:
-            pipe.close()
-
     def _write(self, selector: selectors.BaseSelector) -> None:
         try:
             self._unsent = self._unsent[self._input.write(self._unsent[:CHUNK_BYTES]) or 0 :]
@@ -93,3 +88,8 @@ class PipedProgram:
             selector.unregister(self._input)
             if self._is_last_input:
                 self._input.close()
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with process:  # closes its pipes, and waits for it
+        process.kill()

@@ -27,7 +27,7 @@ from nodeagent.machine import clock
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.terminal import CURSOR_HOME, ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN
-from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.reports import cluster_status, cluster_table
 from tests.unit.agent.status.test_status import READY, SCENARIOS
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status
 from tests.unit.fakes import FakeClock
@@ -115,7 +115,7 @@ def test_status_of_the_cluster_has_the_same_exit_code_as_text_and_as_json(
     monkeypatch.setattr(LocalProbes, "get", get)
     monkeypatch.setattr(LocalProbes, "run", CLUSTERS[scenario].run)
     assert main(["status", "--cluster"]) == code
-    assert capfd.readouterr().out == cluster_status.format_table(
+    assert capfd.readouterr().out == cluster_table.format_table(
         cluster_status.read(CLUSTERS[scenario]), 80
     )
     assert main(["status", "--cluster", "--json"]) == code

@@ -17,6 +17,7 @@ from typing import IO, Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
+from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import containers, machine_facts
@@ -28,7 +29,7 @@ from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
 from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness, shell
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op
@@ -170,7 +171,7 @@ class Shell:
         node.lock_file = name
         return session
 
-    def prepare(self, machine: str) -> None:
+    def prepare(self, *_arguments: str) -> None:
         pass
 
     def known_host_key(self, machine: str) -> str:

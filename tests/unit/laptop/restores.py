@@ -20,9 +20,9 @@ import pytest
 
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import NodeagentError
+from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.core.quantities import DAY_S, exact_time
 from nodeagent.laptop import restic_credentials
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names, contents, storage

@@ -24,12 +24,12 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
+from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
 from tests.unit.histories.swarm import StoredReleases

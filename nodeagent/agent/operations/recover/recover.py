@@ -49,8 +49,8 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
-from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (

@@ -43,8 +43,8 @@ from nodeagent.agent.steps import acls, quorum, surviving_worker, swarm_mode, vo
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
-from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.docker.engine import listen_address
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
 from nodeagent.machine.protocols import Host

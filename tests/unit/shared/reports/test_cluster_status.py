@@ -12,7 +12,7 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
-from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.reports import cluster_status, cluster_table
 from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes
@@ -127,7 +127,7 @@ SCENARIOS = {
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_node_is_in_the_table(scenario: str) -> None:
     cluster = cluster_status.read(SCENARIOS[scenario])
-    assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
+    assert_golden(f"cluster.{scenario}.txt", cluster_table.format_table(cluster, 80))
     assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
     assert_fits(cluster, "cluster.schema.json")
 
@@ -147,7 +147,7 @@ def test_each_fault_of_the_data_is_shown() -> None:
     asked.answers |= {url: HttpResponse(200, {}, body) for url, body in lists.items()}
     cluster = cluster_status.read(asked)
     assert [each["volumes"] for each in cluster["data_faults"]] == [["1"], ["2"]]
-    assert cluster_status.format_table(cluster, 80).count("both write to") == 2
+    assert cluster_table.format_table(cluster, 80).count("both write to") == 2
     assert_fits(cluster, "cluster.schema.json")
 
 
@@ -161,14 +161,14 @@ def test_the_holder_of_the_maintenance_lock_is_shown() -> None:
     asked.answers[url % "worker/updates"] = HttpResponse(404, {}, "")
     cluster = cluster_status.read(asked)
     line = "Maintenance: worker1 is out of service for `reboot` (ann on laptop)"
-    lines = cluster_status.format_table(cluster, 80).splitlines()
+    lines = cluster_table.format_table(cluster, 80).splitlines()
     assert {line, "  nodeagent reboot demo worker1"} <= set(lines)
     assert_fits(cluster, "cluster.schema.json")
 
 
 @pytest.mark.parametrize("columns", [60, 80, 132])
 def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
-    lines = cluster_status.format_table(
+    lines = cluster_table.format_table(
         cluster_status.read(SCENARIOS["mixed"]), columns
     ).splitlines()
     assert max(map(len, lines)) <= columns
@@ -177,7 +177,7 @@ def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
 def test_long_names_are_told_apart_and_cost_no_column() -> None:
     names = [f"{site}-{'production-' * 4}{number}" for site in ("ams", "fra") for number in (1, 2)]
     cluster = cluster_status.read(probes(*(agent(name, READY) for name in names)))
-    heading, *rows = cluster_status.format_table(cluster, 80).splitlines()[:5]
+    heading, *rows = cluster_table.format_table(cluster, 80).splitlines()[:5]
     assert heading.split() == ["NAME", "ROLE", "STATE", "ADDRESS", "AGENT", "DOCKER"]
     assert len({row.split()[0] for row in rows}) == 4
     assert max(map(len, (heading, *rows))) <= 80
@@ -204,7 +204,7 @@ def test_no_node_can_send_a_terminal_more_than_plain_text() -> None:
     assert all(
         map(
             str.isprintable,
-            [cluster["sentence"], *cluster_status.format_table(cluster, 80).splitlines()],
+            [cluster["sentence"], *cluster_table.format_table(cluster, 80).splitlines()],
         )
     )
 
@@ -249,7 +249,7 @@ def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
     cluster = cluster_status.read(on_a_manager(probes(server, stray, worker)))
     [row] = [row for row in cluster["nodes"] if row["name"] == "server1"]
     assert row == before["nodes"][0] | {"is_old": row["is_old"]}
-    table = cluster_status.format_table(cluster, 80)
+    table = cluster_table.format_table(cluster, 80)
     assert len(table) < 3 * cluster_status.MAX_REPORT_LENGTH, "with the spaces before each line"
     for line in table.splitlines():
         assert line.isprintable()

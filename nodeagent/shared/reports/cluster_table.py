@@ -1,0 +1,178 @@
+"""Formats the state of every node, which cluster_status.py collects, for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nodeagent.core.wrap_text import wrap_command, wrap_paragraph, wrap_row
+from nodeagent.machine.model import JsonObject
+from nodeagent.shared.records import encryption_records
+from nodeagent.shared.reports.node_status import notices_in
+
+GAP = "  "  # between two columns
+UNKNOWN = "-"
+RECOVER_ADVICE = "the quorum is lost; unless the missing servers can be started again, run: {}"
+# What a worker has registered can be of any length.
+MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
+MIN_NAME_WIDTH = 12  # columns are left out before names are cut to less than this
+LEFT_OUT_FIRST = ("DOCKER", "AGENT", "ADDRESS", "TASKS")
+
+Columns = dict[str, list[str]]  # the cells by their heading, in the order in which they are shown
+
+
+def format_table(
+    cluster: JsonObject,
+    columns: int,
+    *,
+    read_on: str = "",
+    services_command: str = "nodeagent services",
+    recover_command: str = "nodeagent recover CLUSTER",
+    diagnose_command: str = "sudo nodeagent diagnose",
+) -> str:
+    """Format the result of `cluster_status.read` for a terminal `columns` wide.
+
+    The keyword arguments are for a table that is shown on another machine than it was `read_on`.
+    The JSON may come from a node of an earlier release, which lacks some keys.
+    """
+    nodes = cluster["nodes"]
+    summary = wrap_paragraph(cluster["sentence"], columns) + _node_notes(nodes, columns)
+    alive = [node["state"] != "missing" for node in nodes if node["role"] == "server"]
+    if alive and 2 * sum(alive) <= len(alive) and not cluster.get("consul_leader"):
+        summary += wrap_paragraph(RECOVER_ADVICE.format(recover_command), columns)
+    if fix := (cluster.get("maintenance") or {}).get("fix"):
+        summary.append("if the command that holds the maintenance lock was interrupted, run:")
+        summary += wrap_command(fix, columns, "  ")
+    facts = _cluster_facts(cluster, read_on, services_command)
+    paragraphs = (
+        _node_rows(nodes, columns),
+        summary,
+        _data_fault_lines(cluster, diagnose_command, columns),
+        _labelled_lines(facts, columns),
+    )
+    return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"
+
+
+def _node_rows(nodes: Sequence[JsonObject], columns: int) -> list[str]:
+    """Return the heading, and one line for each node."""
+    if not nodes:
+        return []
+    table = _known_columns(nodes)
+    names = table.pop("NAME")
+    needed_width = min(_width("NAME", names), MIN_NAME_WIDTH)
+    for heading in LEFT_OUT_FIRST:
+        if _width_left(table, columns) < needed_width:
+            table.pop(heading, None)
+    name_width = max(_width_left(table, columns), needed_width)
+    table = {"NAME": [_shorten(name, name_width) for name in names], **table}
+
+    padded_columns = []
+    for heading, cells in table.items():
+        width = _width(heading, cells)
+        padded_columns.append([cell.ljust(width) for cell in (heading, *cells)])
+    return [GAP.join(row).rstrip() for row in zip(*padded_columns, strict=True)]
+
+
+def _known_columns(nodes: Sequence[JsonObject]) -> Columns:
+    """Return the columns, without those that are unknown for all nodes."""
+    table: Columns = {}
+    for node in nodes:
+        for heading, cell in _cells(node).items():
+            shown = _shorten(cell, MAX_WIDTHS.get(heading, len(cell)))
+            table.setdefault(heading, []).append(shown or UNKNOWN)
+    return {
+        heading: cells
+        for heading, cells in table.items()
+        if heading == "NAME" or set(cells) != {UNKNOWN}
+    }
+
+
+def _cells(node: JsonObject) -> dict[str, str]:
+    state = node["state"]
+    if node.get("availability") in ("pause", "drain"):
+        state += f",{node['availability']}"
+    tasks = node.get("tasks")
+    return {
+        "NAME": node["name"],
+        "ROLE": node["role"],
+        "STATE": state,
+        "ADDRESS": node["address"],
+        "AGENT": node["version"],
+        "DOCKER": node.get("engine_version", "").partition("+")[0],  # Debian's: 26.1.5+dfsg1
+        "TASKS": "" if tasks is None else str(tasks),
+    }
+
+
+def _width(heading: str, cells: Sequence[str]) -> int:
+    return max(map(len, (heading, *cells)))
+
+
+def _width_left(table: Columns, columns: int) -> int:
+    return columns - sum(_width(heading, cells) + len(GAP) for heading, cells in table.items())
+
+
+def _shorten(text: str, width: int) -> str:
+    """Leave out the middle of a text that is too long: names differ at their start or end."""
+    if len(text) <= width:
+        return text
+    head = (width - 1) // 2
+    tail = width - 1 - head
+    return f"{text[:head]}…{text[-tail:]}"
+
+
+def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:
+    """Return why nodes are not ready, and the notices of ready nodes; each message only once."""
+    names_by_message: dict[str, list[str]] = {}
+    for node in nodes:
+        message = notices_in(node["sentence"]) if node["state"] == "ready" else node["sentence"]
+        if message:
+            names_by_message.setdefault(message, []).append(node["name"])
+    lines = []
+    for message, names in names_by_message.items():
+        note = wrap_paragraph(f"{', '.join(names)}: {message}", columns - 2)
+        lines += [f"  {line}" for line in note]
+    return lines
+
+
+def _data_fault_lines(cluster: JsonObject, command: str, columns: int) -> list[str]:
+    """List the faults of the data, unless there is only the one that a server's notice has."""
+    faults = cluster.get("data_faults") or ()
+    notices = " ".join(node["sentence"] for node in cluster["nodes"])
+    if all(fault["sentence"] in notices for fault in faults):
+        return []
+    lines = wrap_paragraph(f"Data is at risk; for the fix, run: {command}", columns)
+    for fault in faults:
+        lines += [f"  {line}" for line in wrap_paragraph(fault["sentence"], columns - 2)]
+    return lines
+
+
+def _cluster_facts(cluster: JsonObject, read_on: str, services_command: str) -> dict[str, str]:
+    """Return what is known about the cluster as a whole, by its label."""
+    facts = {}
+    if swarm := cluster.get("swarm"):
+        leader = f", leader {swarm['leader']}" if swarm["leader"] else ""
+        facts["Swarm"] = f"{swarm['id'] or 'classic'}{leader}"
+    if cluster.get("consul_leader"):
+        facts["Consul"] = f"leader {cluster['consul_leader']}"
+    if services := cluster["services"]:
+        critical = [service["name"] for service in services if service["is_critical"]]
+        tail = f"; critical on some node: {', '.join(critical)}" if critical else ""
+        facts["Services"] = f"{len(services)} in Consul{tail}; see {services_command}"
+    if cluster.get("encryption"):
+        facts["Encryption"] = encryption_records.MESSAGES[cluster["encryption"]]
+    if cluster["backups"]:
+        facts["Backups"] = cluster["backups"]["sentence"]
+    if cluster.get("maintenance"):
+        facts["Maintenance"] = cluster["maintenance"]["sentence"]
+    if cluster.get("heartbeat"):
+        facts["Heartbeat"] = cluster["heartbeat"]["sentence"]
+    if read_on:  # the messages above may have commands for that machine
+        facts["Reported by"] = read_on
+    return facts
+
+
+def _labelled_lines(facts: dict[str, str], columns: int) -> list[str]:
+    width = max(map(len, facts), default=0) + len(": ")
+    lines = []
+    for label, text in facts.items():
+        lines += wrap_row(f"{label}:".ljust(width), text, "", columns)
+    return lines
