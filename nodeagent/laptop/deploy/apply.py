@@ -157,7 +157,7 @@ class Applier:
         )
         if present is None or change.action == "replace":
             return request
-        if present in self.plan.volumes.stopped:  # by now, it is scaled to 0 or removed
+        if change.name in self.plan.volumes.stopped_names:  # by now, it is scaled to 0 or removed
             return replace(request, id=present.id) if present.is_replicated else request
         if change.runs_again:  # an agent may have retired it since the plan was made
             return replace(request, id=present.id)
@@ -222,11 +222,11 @@ class Applier:
         return "\n".join([title, *lines])
 
     def _describe_unsent(self) -> Iterator[str]:
-        stopped = self.plan.volumes.stopped if self._handover.has_made_room else ()
+        stopped = self.plan.volumes.stopped_names if self._handover.has_made_room else ()
         groups: dict[str, list[str]] = {}
         for change in self._unsent:
             state = "Not updated" if change.present else "Not created"
-            if change.present in stopped:
+            if change.name in stopped:
                 state = "Stopped until the next deployment"
             groups.setdefault(state, []).append(change.name)
         if not self._handover.has_made_room and self.plan.volumes.removed:

@@ -44,8 +44,13 @@ def refuse_limits(
         yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()))
         yield from _refuse_other_platform(wanted, seen)
         yield from _refuse_nodes_ports(wanted, seen)
+    present = _by_network(seen.swarm.services, seen)
+    planned = _by_network([each.service for each in stack.services], seen)
     for network in stack.networks:
-        yield from _refuse_full_network(network, stack, seen)
+        before = present.get(network.name, [])
+        after = [each for each in before if each.name not in stack.by_name]
+        after += planned.get(network.name, [])
+        yield from _refuse_full_network(network, before, after, seen)
 
 
 # -- Engines
@@ -105,17 +110,16 @@ def _refuse_nodes_ports(wanted: ServiceSpec, seen: Observation) -> Iterator[Refu
 
 
 def _refuse_full_network(
-    network: NetworkSpec, stack: StackSpecs, seen: Observation
+    network: NetworkSpec,
+    before: Sequence[SwarmService],
+    after: Sequence[SwarmService],
+    seen: Observation,
 ) -> Iterator[Refusal]:
     """The Swarm would leave the surplus tasks in the state `new`, without a reason."""
-    present = next((each for each in seen.engine.networks if each["Name"] == network.name), None)
+    present = seen.engine.networks_by_name.get(network.name)
     described = present or network.spec
     if described is None or described.get("Driver") != "overlay":
         return
-    names = {network.name, (present or {}).get("Id")}
-    before = [each for each in seen.swarm.services if _is_attached(each, names)]
-    after = [each for each in before if each.name not in stack.by_name]
-    after += [each.service for each in stack.services if _is_attached(each.service, names)]
     node_count = len(seen.swarm.ready_ids)
     needed, room = _addresses(after, node_count), _room(described, seen.engine.subnet_size)
     if needed > max(room, _addresses(before, node_count)):
@@ -127,8 +131,15 @@ def _refuse_full_network(
         yield Refusal(problem, [f"{advice}a larger subnet, such as {edit}."])
 
 
-def _is_attached(service: SwarmService, names: Iterable[str | None]) -> bool:
-    return any(network.network_id in names for network in service.networks)
+def _by_network(
+    services: Iterable[SwarmService], seen: Observation
+) -> dict[str, list[SwarmService]]:
+    """Return the services in each network, by its name. A stored spec has the network's id."""
+    attached: dict[str, list[SwarmService]] = {}
+    for service in services:
+        for target in (network.network_id for network in service.networks):
+            attached.setdefault(seen.engine.network_names.get(target, target), []).append(service)
+    return attached
 
 
 def _addresses(services: Sequence[SwarmService], node_count: int) -> int:

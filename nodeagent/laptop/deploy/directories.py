@@ -121,7 +121,11 @@ class Directories:
         if classify_source(mount, self.locations.shared) == "shared":
             return False
         own = PurePosixPath(path)
-        return any(own.is_relative_to(each) or each.is_relative_to(own) for each in self._written)
+        return own in self._above_written or not self._written.isdisjoint([own, *own.parents])
+
+    @cached_property
+    def _above_written(self) -> set[PurePosixPath]:
+        return {parent for path in self._written for parent in path.parents}
 
     @cached_property
     def _written(self) -> set[PurePosixPath]:

@@ -57,8 +57,8 @@ class Handover:
         sources = {mount.data_name for mount in service.template.mounts}
         released = {port.published for each in volumes.removed for port in each.allocated_ports}
         return (
-            change.present in volumes.stopped
-            or not sources.isdisjoint(volumes.taken_over)
+            change.name in volumes.stopped_names
+            or any(source in volumes.taken_over for source in sources)
             or not released.isdisjoint(port.published for port in service.ports)
         )
 
@@ -112,7 +112,7 @@ class Handover:
         plan = self.plan
         change = StackChange([each.wanted.service for each in plan.services])
         facts = judge_volumes(replace(plan.seen.locations, swarm=swarm), change)
-        volumes = [facts[name] for name in plan.volumes.taken_over if name in facts]
+        volumes = [facts[name] for name in sorted(plan.volumes.taken_over) if name in facts]
         carried = {each.volume.service for each in plan.volumes.carries if each.destination}
         ids = {each.id for each in plan.volumes.stopped if each.name in carried}
         tasks = [task for task in live_tasks(swarm) if task.service_id in ids]

@@ -55,11 +55,11 @@ def plan_objects(stack: StackSpecs, seen: Observation, directory: ClusterDirecto
         for kind, entries in seen.engine.files.items()
         for entry in entries
     }
-    used = used_files([each.service for each in stack.services])
+    missing = used_files([each.service for each in stack.services]) - stored.keys()
     for file in stack.files:
         if file.spec is not None:
             _plan_file(plan, file, file.spec, stored, seen.engine.key)
-        elif (file.kind, file.name) in used - stored.keys():
+        elif (file.kind, file.name) in missing:
             docker = ("nodeagent", "ssh", directory.path, "--", "docker")
             create = shell_command(*docker, file.kind, "create", file.name, "-") + " < FILE"
             plan.refusals.append(_missing(file, file.kind, create))
@@ -94,7 +94,7 @@ def _missing(subject: FileSpec | NetworkSpec, kind: str, command: str) -> Refusa
 def _plan_network(
     plan: ObjectPlan, network: NetworkSpec, seen: Observation, directory: ClusterDirectory
 ) -> None:
-    present = next((each for each in seen.engine.networks if each["Name"] == network.name), None)
+    present = seen.engine.networks_by_name.get(network.name)
     if present and present.get("Scope") != "swarm":
         message = f"{network.name} already exists as a {present['Driver']} network of one node"
         advice = "If Compose has left it behind, stop that project, and remove the network:"
@@ -152,8 +152,8 @@ def _refuse_overlaps(
     network: NetworkSpec, spec: JsonObject, present: Sequence[JsonObject]
 ) -> Iterator[Refusal]:
     """The Swarm would accept the network, and never start a task in it."""
-    for other in (each for each in present if each.get("Scope") == "swarm"):
-        for subnet in _subnets(spec):
+    for subnet in _subnets(spec):
+        for other in (each for each in present if each.get("Scope") == "swarm"):
             if any(
                 each.version == subnet.version and subnet.overlaps(each) for each in _subnets(other)
             ):
@@ -217,13 +217,15 @@ def _differs(present: JsonObject, spec: JsonObject, digest: str) -> bool:
 
 def _refuse_volume_options(stack: StackSpecs, seen: Observation) -> Iterator[Refusal]:
     """An Engine uses an existing volume as it is, whatever a service's mount says (moby#36167)."""
+    copies: dict[str, list[tuple[str, JsonObject]]] = {}  # by the name, each with its node
+    for node, listed in seen.listings.items():
+        for volume in listed.volumes:
+            copies.setdefault(volume["Name"], []).append((node, volume))
     reported = set()
     for service in stack.services:
-        for mount in service.service.template.mounts:
-            if mount.source in reported or not _defines_options(service, mount, seen):
-                continue
-            listings = seen.listings.items()
-            if nodes := [name for name, each in listings if _differs_on(each.volumes, mount)]:
+        for mount in _mounts_with_options(service, seen):
+            nodes = [node for node, it in copies.get(mount.source, ()) if _has_other(it, mount)]
+            if nodes and mount.source not in reported:
                 reported.add(mount.source)
                 message = (
                     f"its volume {mount.source} exists on {nodes[0]} with another `driver` or "
@@ -236,27 +238,28 @@ def _refuse_volume_options(stack: StackSpecs, seen: Observation) -> Iterator[Ref
                 yield Refusal(service.problem(message), [advice])
 
 
-def _defines_options(service: ServiceSpec, mount: Mount, seen: Observation) -> bool:
+def _mounts_with_options(service: ServiceSpec, seen: Observation) -> list[Mount]:
     """A volume without options in the file may have been created by hand, with any."""
-    if mount.kind != "volume" or mount.source == "" or not mount.volume_labels:
-        return False  # an external volume has no labels
-    present = seen.swarm.by_name.get(service.name)
-    earlier = (
-        [each for each in present.template.mounts if each.source == mount.source] if present else []
-    )
-    return any(each.driver_options or _driver(each.driver) != "local" for each in (mount, *earlier))
+    present, mounts = seen.swarm.by_name.get(service.name), service.service.template.mounts
+    earlier = present.template.mounts if present else []
+    sources = {each.source for each in earlier if _has_options(each)}
+    # An external volume has no labels.
+    defined = [e for e in mounts if e.kind == "volume" and e.source and e.volume_labels]
+    return [each for each in defined if _has_options(each) or each.source in sources]
 
 
-def _differs_on(volumes: Sequence[JsonObject], mount: Mount) -> bool:
-    for volume in (each for each in volumes if each["Name"] == mount.source):
-        if _driver(volume["Driver"]) != _driver(mount.driver):
-            return True
-        # A plugin's volume may have been created through another node, without options here.
-        is_local = _driver(mount.driver) == "local"
-        options = nested_object(volume, "Options")
-        if (is_local or options) and options != mount.driver_options:
-            return True
-    return False
+def _has_options(mount: Mount) -> bool:
+    return bool(mount.driver_options) or _driver(mount.driver) != "local"
+
+
+def _has_other(volume: JsonObject, mount: Mount) -> bool:
+    """Whether a volume has another driver or other options than a mount."""
+    if _driver(volume["Driver"]) != _driver(mount.driver):
+        return True
+    # A plugin's volume may have been created through another node, without options here.
+    is_local = _driver(mount.driver) == "local"
+    options = nested_object(volume, "Options")
+    return bool(is_local or options) and options != mount.driver_options
 
 
 def _driver(name: str) -> str:

@@ -7,6 +7,7 @@ This module has no side effects.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -46,6 +47,12 @@ class Decisions:
     refusals: list[VolumeRefusal] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    record_counts: Counter[str] = field(default_factory=Counter)  # by the node's id
+
+    def record(self, records: Records) -> None:
+        for volume, node in records.items():
+            self.record_counts[node.id] += volume not in self.records
+            self.records[volume] = node
 
 
 @frozen_dataclass
@@ -62,7 +69,8 @@ class Placement:
 
     def decide(self, carried: Records) -> Decisions:
         """`carried` are the volumes that receive the files of an anonymous one, on its node."""
-        decided = Decisions(records=dict(carried))
+        decided = Decisions()
+        decided.record(carried)
         for group in self._groups(self._binds_together):
             refusal = self._place(group, decided)
             if refusal and self._is_already_split(group):
@@ -263,10 +271,10 @@ class Placement:
             return nodes
         unrecorded = [each for each in volumes if each.status in ("new", "unrecorded", "per-node")]
         if nodes and unrecorded:
-            nodes = [min(nodes, key=lambda each: self._preference(each, decided.records))]
+            nodes = [min(nodes, key=lambda each: self._preference(each, decided))]
         if nodes and (refusal := self._too_few_nodes(members, volumes, nodes)):
             return refusal
-        decided.records |= {each.name: nodes[0] for each in unrecorded if nodes}
+        decided.record({each.name: nodes[0] for each in unrecorded if nodes})
         anchor = next((each for each in volumes if each.name in group.sources), volumes[0])
         for service in members:
             own = self.pinned[service.name] or [anchor.name]
@@ -282,18 +290,21 @@ class Placement:
         for volume in volumes:
             homes = [records[volume.name]] if volume.name in records else volume.homes
             possible = [node for node in nodes if node in homes]
-            user = max(members, key=lambda each: volume.name in self.pinned[each.name])
             if not possible and volume.status == "new" and volume.name not in records:
                 continue
             if not possible:
+                user = self._user_of(volume, members)
                 targets = [node for node in nodes if node.is_available]
                 return self.advice.on_other_node(user, members, volume, homes, targets)
             if volume.name not in records and self._is_ambiguous(volume, possible):
-                return self.advice.ambiguous(user, volume)
+                return self.advice.ambiguous(self._user_of(volume, members), volume)
             nodes, is_placed = possible, True
         if is_placed:
             return self._usable(members, nodes)
         return self._nodes_for_new(members, volumes, nodes)
+
+    def _user_of(self, volume: VolumeFacts, members: Sequence[SwarmService]) -> SwarmService:
+        return max(members, key=lambda each: volume.name in self.pinned[each.name])
 
     def _nodes_for_new(
         self,
@@ -345,8 +356,8 @@ class Placement:
         if isinstance(nodes, VolumeRefusal):
             return nodes
         present = [swarm.by_name[each.name] for each in members if each.name in swarm.by_name]
-        used = [task.node_id for each in present for task in swarm.assigned_tasks(each)]
-        node = min(nodes, key=lambda n: (-used.count(n.id), self._preference(n, decided.records)))
+        used = Counter(task.node_id for each in present for task in swarm.assigned_tasks(each))
+        node = min(nodes, key=lambda n: (-used[n.id], self._preference(n, decided)))
         for service in filter(_is_spread, members):
             if tasks_per_node(service) < service.replicas:
                 return self.advice.cannot_share(service, sources[0])
@@ -392,13 +403,17 @@ class Placement:
         """Whether a service gets a constraint that it does not have yet."""
         present = self.locations.swarm.by_name.get(service.name)
         own = present.template.constraints if present else ()
-        return not all(pins.is_among(each, own) for each in decided.constraints[service.name])
+        return bool(pins.missing(decided.constraints[service.name], own))
 
-    def _preference(self, node: SwarmNode, decided: Records) -> tuple[bool, int, bool, str]:
+    def _preference(self, node: SwarmNode, decided: Decisions) -> tuple[bool, int, bool, str]:
         """Spread the volumes, and keep the load off the servers if possible."""
-        count = sum(label.startswith(LOCATION_PREFIX) for label in node.labels)
-        count += list(decided.values()).count(node)
+        count = self._label_counts[node.id] + decided.record_counts[node.id]
         return node in self.unlisted, count, node.role != "worker", node.name
+
+    @cached_property
+    def _label_counts(self) -> dict[str, int]:
+        nodes = self.locations.swarm.nodes
+        return {n.id: sum(label.startswith(LOCATION_PREFIX) for label in n.labels) for n in nodes}
 
 
 def _on(node: SwarmNode) -> str:

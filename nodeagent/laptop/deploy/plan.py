@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import graphlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import product
 
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import SpecError
@@ -21,6 +20,9 @@ from nodeagent.laptop.deploy.volume_plan import VolumePlan, VolumePlanner
 from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing
+
+#: By a port and its protocol: the services that publish it, each with its mode.
+Publishers = dict[tuple[int, str], list[tuple[SwarmService, str]]]
 
 
 @frozen_dataclass
@@ -49,16 +51,17 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
         each.name: plan_service(each, seen, volumes, objects.names) for each in stack.services
     }
     refusals += [*objects.refusals, *refuse_limits(stack, seen, volumes.nodes)]
-    for change in changes.values():
+    publishers = _publishers(seen.swarm)
+    releasing = {*changes, *(each.name for each in volumes.removed)}
+    holders = {}
+    for name, change in changes.items():
         refusals += _refuse_service(change, planner)
-        refusals += _refuse_ports(change, volumes, planner)
+        held = _port_holders(change, publishers)
+        holders[name] = [other.name for other, _ in held if other.name in changes]
+        for other, port in held:
+            if other.name not in releasing:
+                refusals.append(_refuse_port(change, other, port, planner))
     refusals += _refuse_modes(changes.values(), volumes, planner)
-    holders = {
-        name: [
-            other.name for other, _ in _port_holders(change, seen.swarm) if other.name in changes
-        ]
-        for name, change in changes.items()
-    }
     waits = {name: [*changes[name].wanted.depends_on, *holders[name]] for name in changes}
     try:
         order = list(graphlib.TopologicalSorter(waits).static_order())
@@ -67,7 +70,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     if refusals:
         raise refusal_error(stack.name, refusals)
     services = [changes[name] for name in order]
-    left_over = [each for each in planner.left_over if each not in volumes.removed]
+    left_over = [each for each in planner.left_over if each.name not in releasing]
     warnings = [*_warn_of_services(services, seen), *objects.notes]
     return Plan(stack, seen, volumes, objects, services, left_over, holders, warnings)
 
@@ -145,34 +148,32 @@ def _warn_of_services(changes: Sequence[ServiceChange], seen: Observation) -> It
 # -- Published ports
 
 
-def _shared_port(first: SwarmService, second: SwarmService) -> str:
-    """Return a port that the Swarm does not let both publish; "" if there is none."""
-    for own, other in product(first.ports, (*second.ports, *second.allocated_ports)):
-        is_same = (own.published, own.protocol) == (other.published, other.protocol)
-        if own.published and is_same and "ingress" in (own.mode, other.mode):
-            return f"{own.published}/{own.protocol}"
-    return ""
+def _publishers(swarm: SwarmListing) -> Publishers:
+    found: Publishers = {}
+    for service in swarm.services:
+        for port in (*service.ports, *service.allocated_ports):
+            found.setdefault((port.published, port.protocol), []).append((service, port.mode))
+    return found
 
 
-def _port_holders(change: ServiceChange, swarm: SwarmListing) -> Iterator[tuple[SwarmService, str]]:
-    service = change.service
-    for other in swarm.services if service.ports else ():
-        if other.name != change.name and (port := _shared_port(service, other)):
-            yield other, port
+def _port_holders(change: ServiceChange, publishers: Publishers) -> list[tuple[SwarmService, str]]:
+    """Return the other services that have a port which the Swarm does not let both publish."""
+    holders: dict[str, tuple[SwarmService, str]] = {}
+    for own in (each for each in change.service.ports if each.published):
+        for other, mode in publishers.get((own.published, own.protocol), ()):
+            if other.name != change.name and "ingress" in (own.mode, mode):
+                holders.setdefault(other.name, (other, f"{own.published}/{own.protocol}"))
+    return list(holders.values())
 
 
-def _refuse_ports(
-    change: ServiceChange, volumes: VolumePlan, planner: VolumePlanner
-) -> Iterator[Refusal]:
-    releasing = {each.name for each in (*planner.services, *volumes.removed)}
-    for other, port in _port_holders(change, planner.locations.swarm):
-        if other.name in releasing:
-            continue
-        advice = ["Choose another port, or remove that port from the other service first."]
-        if other in planner.left_over:
-            advice = ["That service is no longer in the file. To remove it first:"]
-            advice.append(f"  {shell_command(*planner.command, '--prune')}")
-        yield Refusal(change.wanted.problem(f"{other.name} publishes the port {port}"), advice)
+def _refuse_port(
+    change: ServiceChange, other: SwarmService, port: str, planner: VolumePlanner
+) -> Refusal:
+    advice = ["Choose another port, or remove that port from the other service first."]
+    if other in planner.left_over:
+        advice = ["That service is no longer in the file. To remove it first:"]
+        advice.append(f"  {shell_command(*planner.command, '--prune')}")
+    return Refusal(change.wanted.problem(f"{other.name} publishes the port {port}"), advice)
 
 
 def _refuse_exchange(

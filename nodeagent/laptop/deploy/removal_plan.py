@@ -18,6 +18,9 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, Mount, SwarmService
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups.backup_volumes import is_source_of, mounts
+from nodeagent.shared.volumes.mounts import classify
+
+Use = tuple[SwarmService, Mount]
 
 
 @frozen_dataclass
@@ -73,7 +76,7 @@ def plan_removal(
     others = [each for each in services if each.stack != stack]
     latest = history.current.content.swarm_services if history.current else []
     earlier = [service for each in history.releases for service in each.content.swarm_services]
-    finder = _VolumeFinder(stack, [*own, *latest], earlier, others)
+    finder = _VolumeFinder(stack, _Users([*own, *latest]), _Users(earlier), _Users(others))
     volumes = []
     for node in sorted(nodes):
         for volume in finder.on_node(node, nodes[node]):
@@ -100,18 +103,50 @@ def _because_of(users: Sequence[str]) -> str:
 def _objects(
     stack: str, seen: Observation, others: Sequence[SwarmService]
 ) -> Iterator[StackObject]:
+    users: dict[tuple[str, str], list[str]] = {}  # by a network's id, or by a file's name
+    for service in others:
+        networks = [("network", each.network_id) for each in service.networks]
+        for key in (*networks, *used_files([service])):
+            users.setdefault(key, []).append(service.name)
     for network in sorted(seen.engine.networks, key=lambda each: str(each["Name"])):
         if _stack_of(network) == stack and network.get("Scope") == "swarm":
-            id_ = network["Id"]
-            users = [
-                each.name for each in others if any(n.network_id == id_ for n in each.networks)
-            ]
-            yield StackObject("network", network["Name"], stays_because=_because_of(users))
+            reason = _because_of(users.get(("network", network["Id"]), ()))
+            yield StackObject("network", network["Name"], stays_because=reason)
     for kind, entries in seen.engine.files.items():
         for spec in sorted((each["Spec"] for each in entries), key=lambda each: each["Name"]):
             if _stack_of(spec) == stack and RELEASE_LABEL not in spec["Labels"]:
-                users = [each.name for each in others if (kind, spec["Name"]) in used_files([each])]
-                yield StackObject(kind, spec["Name"], stays_because=_because_of(users))
+                reason = _because_of(users.get((kind, spec["Name"]), ()))
+                yield StackObject(kind, spec["Name"], stays_because=reason)
+
+
+class _Users:
+    """Finds the mounts of a volume among those of some services."""
+
+    def __init__(self, services: Sequence[SwarmService]) -> None:
+        self.names = {service.name for service in services}
+        self._by_source: dict[str, list[Use]] = {}
+        self._with_templates: list[Use] = []
+        self._by_directory: dict[PurePosixPath, list[SwarmService]] = {}
+        for service in services:
+            for mount in service.template.mounts:
+                if "{{" in mount.source:
+                    self._with_templates.append((service, mount))
+                else:
+                    self._by_source.setdefault(mount.source.rstrip("/"), []).append(
+                        (service, mount)
+                    )
+                path = PurePosixPath(mount.source)
+                for directory in (path, *path.parents) if path.is_absolute() else ():
+                    self._by_directory.setdefault(directory, []).append(service)
+
+    def mounts_of(self, volume: Volume) -> list[Use]:
+        uses = (*self._by_source.get(volume.name, ()), *self._with_templates)
+        return [(user, mount) for user, mount in uses if is_source_of(mount.source, volume.name)]
+
+    def names_for(self, volume: Volume) -> list[str]:
+        """Include the services that mount the volume's directory by its path."""
+        by_path = self._by_directory.get(PurePosixPath(volume.mount_point or "/dev/null"), ())
+        return sorted(each.name for each in (*by_path, *(it for it, _ in self.mounts_of(volume))))
 
 
 @frozen_dataclass
@@ -122,57 +157,46 @@ class _VolumeFinder:
     """
 
     stack: str
-    current: Sequence[SwarmService]  # the stack's services, and those of its last release
-    earlier: Sequence[SwarmService]
-    others: Sequence[SwarmService]  # of the cluster
+    current: _Users  # the stack's services, and those of its last release
+    earlier: _Users
+    others: _Users  # of the cluster
 
     def on_node(self, node: str, listed: NodeListings) -> Iterator[StackObject]:
-        containers = list(map(ListedContainer, listed.containers))
+        containers = self._foreign_containers(listed)
         for volume in sorted(map(Volume, listed.volumes), key=lambda each: each.name):
             # The last release decides whether a volume is external or disposable.
-            users = _users(self.current, volume) or _users(self.earlier, volume)
-            if volume.is_anonymous or not (users or _stack_of(volume.data) == self.stack):
+            users = self.current if self.current.names_for(volume) else self.earlier
+            is_used = bool(users.names_for(volume))
+            if volume.is_anonymous or not (is_used or _stack_of(volume.data) == self.stack):
                 continue
-            reason = self._why_it_stays(volume, users, containers)
-            needs_backup = any(mounts(each, volume.name) for each in users or [_mounting(volume)])
+            uses = users.mounts_of(volume)
+            reason = self._why_it_stays(volume, uses, containers.get(volume.name, ()))
+            needs_backup = any(classify(*use) == "data" for use in uses)
+            if not is_used:
+                needs_backup = mounts(_mounting(volume), volume.name)
             is_old = volume.name in listed.blocked
             yield StackObject(
                 "volume", volume.name, node, reason, needs_backup and not is_old, is_old
             )
 
-    def _why_it_stays(
-        self, volume: Volume, users: Sequence[SwarmService], containers: Sequence[ListedContainer]
-    ) -> str:
-        own_mounts = [mount for user in users for mount in _mounts_of(user, volume)]
-        if any(mount.volume_labels.get(STACK_LABEL) != self.stack for mount in own_mounts):
+    def _foreign_containers(self, listed: NodeListings) -> dict[str, list[str]]:
+        """Return the names of the containers that are not the stack's, by each of their volumes."""
+        own = self.current.names | self.earlier.names
+        names: dict[str, list[str]] = {}
+        for container in map(ListedContainer, listed.containers):
+            if container.service not in own and _stack_of(container.data) != self.stack:
+                for mount in container.mounts:
+                    names.setdefault(mount.source, []).append(container.name)
+        return names
+
+    def _why_it_stays(self, volume: Volume, uses: Sequence[Use], containers: Sequence[str]) -> str:
+        if any(mount.volume_labels.get(STACK_LABEL) != self.stack for _, mount in uses):
             return "because it is external"
         if _stack_of(volume.data) not in ("", self.stack):
             return f"because the stack {_stack_of(volume.data)} has created it"
         if volume.driver != "local":
             return "because its plugin might delete data that has no backup"
-        own = {service.name for service in (*self.current, *self.earlier)}
-        foreign = [each for each in containers if each.service not in own]
-        foreign = [each for each in foreign if _stack_of(each.data) != self.stack]
-        names = [each.name for each in _users(self.others, volume)]
-        names += [c.name for c in foreign if any(m.source == volume.name for m in c.mounts)]
-        return _because_of(names)
-
-
-def _mounts_of(service: SwarmService, volume: Volume) -> list[Mount]:
-    return [each for each in service.template.mounts if is_source_of(each.source, volume.name)]
-
-
-def _users(services: Sequence[SwarmService], volume: Volume) -> list[SwarmService]:
-    """Include the services that mount the volume's directory by its path."""
-    directory = PurePosixPath(volume.mount_point or "/dev/null")
-    return [
-        service
-        for service in services
-        if _mounts_of(service, volume)
-        or any(
-            PurePosixPath(each.source).is_relative_to(directory) for each in service.template.mounts
-        )
-    ]
+        return _because_of([*self.others.names_for(volume), *containers])
 
 
 def _mounting(volume: Volume) -> SwarmService:

@@ -125,7 +125,7 @@ def refuse_empty_volumes(
 ) -> Iterator[Refusal]:
     """A deployment creates a missing volume, but an earlier release had data in it."""
     used = {name for each in release.content.swarm_services for name in named_volumes(each)}
-    for volume in (name for name in plan.volumes.new_volumes if name in used):
+    for volume in sorted(used.intersection(plan.volumes.new_volumes)):
         user = next(each for each in plan.stack.services if volume in named_volumes(each.service))
         advice = [
             "To restore its last backup first:",

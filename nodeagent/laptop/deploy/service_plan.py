@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
+from functools import cached_property
 from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -25,7 +26,6 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import JOB_LABEL, SwarmService, SwarmTask, with_force_update
 from nodeagent.shared import jobs
-from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 
 #: The digest of the registry login, which the Engine does not return. If it was replaced without a
@@ -64,7 +64,7 @@ class ServiceChange:
     def name(self) -> str:
         return self.wanted.name
 
-    @property
+    @cached_property
     def service(self) -> SwarmService:
         return SwarmService.with_spec(self.spec)
 
@@ -95,14 +95,13 @@ def plan_service(
         spec = jobs.as_service(SwarmService.with_spec(spec), max(len(nodes), 1))
     change = ServiceChange(wanted, "create", spec, present)
     if present:
-        is_stopped = any(each.name == wanted.name for each in volumes.stopped)
-        change = _compare(change, present, seen, volumes.records, is_stopped=is_stopped)
+        change = _compare(change, present, seen, volumes)
     return _with_login(change, seen)
 
 
 def with_network_names(spec: JsonObject, seen: Observation) -> JsonObject:
     """Return a spec from the Engine, with the networks' names in place of their ids."""
-    names = {network["Id"]: network["Name"] for network in seen.engine.networks}
+    names = seen.engine.network_names
     template = nested_object(spec, "TaskTemplate")
     networks = [
         {**each, "Target": names.get(each["Target"], each["Target"])}
@@ -152,12 +151,7 @@ def _add_pins(spec: JsonObject, additions: Additions) -> None:
 
 
 def _compare(
-    change: ServiceChange,
-    present: SwarmService,
-    seen: Observation,
-    records: Mapping[str, SwarmNode],
-    *,
-    is_stopped: bool,
+    change: ServiceChange, present: SwarmService, seen: Observation, volumes: VolumePlan
 ) -> ServiceChange:
     found = _differences(with_network_names(jobs.spec_of_last_run(present), seen), change.spec)
     tasks = [task for task in seen.swarm.tasks_of(present) if task.is_active]
@@ -173,7 +167,7 @@ def _compare(
     )
     if present.is_job or jobs.has_done_its_work(seen.swarm, present):
         return _plan_run(change, present, tasks)
-    if is_stopped:
+    if change.name in volumes.stopped_names:
         return replace(change, action="update", restarted=tasks)
     if not found and (present.is_paused or present.is_rolled_back):
         change = replace(change, action="update", reason="its last update has failed")
@@ -183,9 +177,9 @@ def _compare(
     if not is_scaled_down and any(_is_abandoned(task, present) for task in tasks):
         return _forced(change, present, tasks, "the Swarm has given up on a pending task")
     # Even without our update, a task that an earlier one has not reached yet is replaced.
-    nodes = {node.id: _with_records(node, records) for node in seen.swarm.nodes}
-    restarted = [task for task in tasks if _restarts(task, change, nodes, seen)]
-    kept = [task for task in tasks if task not in restarted]
+    restarted = [task for task in tasks if _restarts(task, change, volumes.labelled, seen)]
+    restarted_ids = {task.id for task in restarted}
+    kept = [task for task in tasks if task.id not in restarted_ids]
     for task in kept if change.action == "update" else ():
         if reason := _reason_to_force(task, change, present):
             return _forced(change, present, tasks, reason)
@@ -281,12 +275,6 @@ def _is_abandoned(task: SwarmTask, present: SwarmService) -> bool:
     """Whether an earlier update has left a task pending, beside others that run."""
     is_unplaced = task.state == "pending" and bool(task.error) and not task.node_id
     return is_unplaced and present.previous is not None and task.created_at < present.updated_at
-
-
-def _with_records(node: SwarmNode, records: Mapping[str, SwarmNode]) -> SwarmNode:
-    """Return a node with the labels that it will have when the service is sent."""
-    own = {f"{LOCATION_PREFIX}{volume}": "true" for volume in records if records[volume] == node}
-    return replace(node, labels={**node.labels, **own})
 
 
 def _restarts(

@@ -26,7 +26,6 @@ from nodeagent.shared.volumes.mounts import (
     classify_source,
     real_mounts,
     volume_name,
-    writes_to,
 )
 from nodeagent.shared.volumes.writers import directory_of
 
@@ -83,23 +82,28 @@ class DataComparison:
         """A new service that has the image of one which has left the file is a renamed one."""
         if present := self.locations.swarm.by_name.get(service.name):
             return [present]
-        program = images.repository_of(service.template.image)
-        return [
-            each for each in self.left_over if images.repository_of(each.template.image) == program
-        ]
+        return self._left_over_by_program.get(images.repository_of(service.template.image), [])
+
+    @cached_property
+    def _left_over_by_program(self) -> dict[str, list[SwarmService]]:
+        found: dict[str, list[SwarmService]] = {}
+        for service in self.left_over:
+            found.setdefault(images.repository_of(service.template.image), []).append(service)
+        return found
 
     def _of_named_mounts(self, service: SwarmService, earlier: SwarmService) -> Iterator[Switch]:
         old = real_mounts(earlier, self._image_volumes(earlier, service))
         new = real_mounts(service, self._new_image_volumes(service))
         kept = [mount for mount in old if self._has_data(earlier, mount)]
         added = [mount for mount in new if self._is_lasting(service, mount)]
-        reported: list[Mount] = []
+        old_by_path, new_by_path = _by_path(old), _by_path(new)
+        reported: set[str] = set()
         for path in dict.fromkeys(mount.path for mount in (*kept, *added)):
-            before, after = _covering(old, path), _covering(new, path)
-            if before is None or before not in kept or before in reported:
+            before, after = _covering(old_by_path, path), _covering(new_by_path, path)
+            if before is None or before.path in reported or not self._has_data(earlier, before):
                 continue
             if not self._is_meant(service, earlier, path, before, after):
-                reported.append(before)
+                reported.add(before.path)
                 yield Switch(service, path, before, after)
 
     def _is_meant(
@@ -115,23 +119,27 @@ class DataComparison:
             return True
         if after and after.is_anonymous:  # it has opted out of the name that it was given
             return before.source == volume_name(earlier.name, path) and after.path == path
-        is_mounted = any(mount.source == before.source for mount in service.template.mounts)
         if after and after.source == before.source:
             return after.subpath == before.subpath
         if earlier.name != service.name:
-            is_used = any(_mounts(each, before.source) for each in self.services)
-            return is_used or after is None or after.path != before.path
+            return before.source in self._sources or after is None or after.path != before.path
         if after and after.source:
             return False
-        return is_mounted or before.is_read_only or self._has_new_writer(before.data_name)
+        is_mounted = any(mount.source == before.source for mount in service.template.mounts)
+        return is_mounted or before.is_read_only or before.data_name in self._newly_written
 
-    def _has_new_writer(self, name: str) -> bool:
-        present = self.locations.swarm.by_name
-        return any(
-            writes_to(each, name)
-            and not (each.name in present and writes_to(present[each.name], name))
-            for each in self.services
-        )
+    @cached_property
+    def _sources(self) -> set[str]:
+        return {mount.source for each in self.services for mount in each.template.mounts}
+
+    @cached_property
+    def _newly_written(self) -> set[str]:
+        """The volumes and paths that a service begins to write to."""
+        names: set[str] = set()
+        for service in self.services:
+            present = self.locations.swarm.by_name.get(service.name)
+            names |= _written(service) - (_written(present) if present else set())
+        return names
 
     def _has_data(self, service: SwarmService, mount: Mount) -> bool:
         """A volume that was never created has none, as after a first deployment that failed."""
@@ -166,11 +174,14 @@ class DataComparison:
     @cached_property
     def _of_anonymous_volumes(self) -> list[Carry | Switch]:
         found: list[Carry | Switch] = []
+        filled: set[str] = set()
         for service in self.services:
             own = self._anonymous.get(service.name, [])
             for path in dict.fromkeys(volume.target for _, volume in own):
                 at_path = [Carry(node, volume) for node, volume in own if volume.target == path]
-                found += self._plan_path(service, path, at_path, found)
+                planned = list(self._plan_path(service, path, at_path, filled))
+                filled.update(each.destination for each in planned if isinstance(each, Carry))
+                found += planned
         return found
 
     def _plan_path(
@@ -178,12 +189,12 @@ class DataComparison:
         service: SwarmService,
         path: str,
         volumes: Sequence[Carry],
-        planned: Sequence[Carry | Switch],
+        filled: Collection[str],
     ) -> Iterator[Carry | Switch]:
         """Decide for the anonymous volumes that the tasks of a service have at one path."""
         present = self.locations.swarm.by_name.get(service.name, service)
         before = next(each for each in real_mounts(present, [path]) if each.path == path)
-        after = _covering(real_mounts(service, self._new_image_volumes(service)), path)
+        after = _covering(_by_path(real_mounts(service, self._new_image_volumes(service))), path)
         is_opted_out = (
             after is not None and after.is_anonymous and not anonymous_data(service, path)
         )
@@ -192,7 +203,7 @@ class DataComparison:
         sources = with_files or [each for each in volumes if not each.volume.is_held]
         if classify(present, before) != "data" or is_opted_out or service.is_job:
             sources = []
-        elif after and self._can_carry(service, after, sources, planned):
+        elif after and self._can_carry(service, after, sources, filled):
             for each in sources:
                 yield Carry(each.node, each.volume, after.source, after.volume_labels)
         else:
@@ -206,7 +217,7 @@ class DataComparison:
         service: SwarmService,
         destination: Mount,
         sources: Sequence[Carry],
-        planned: Sequence[Carry | Switch],
+        filled: Collection[str],
     ) -> bool:
         """Whether each source has a destination of its own, on its node and without files."""
         name, nodes = destination.source, [each.node for each in sources]
@@ -216,7 +227,7 @@ class DataComparison:
             return False
         if any(each.volume.target != destination.path for each in sources):
             return False
-        if any(isinstance(each, Carry) and each.destination == name for each in planned):
+        if name in filled:  # by an earlier carry
             return False
         if any(each.name != service.name for each in self.locations.mounted_by.get(name, ())):
             return False
@@ -239,7 +250,7 @@ class DataComparison:
         if present is None or service.is_job:
             return
         unasked = [node.name for node in swarm.nodes_of(present) if node.name not in self.listings]
-        new = real_mounts(service, self._new_image_volumes(service))
+        new = _by_path(real_mounts(service, self._new_image_volumes(service)))
         for mount in anonymous_mounts(present, self._image_volumes(present, service)):
             after = _covering(new, mount.path)
             is_opted_out = after and after.is_anonymous and not anonymous_data(service, mount.path)
@@ -279,10 +290,14 @@ def anonymous_data(service: SwarmService, path: str) -> bool:
     return any(mount.path == path for mount in anonymous_mounts(service, [path]))
 
 
-def _covering(mounts: Sequence[Mount], path: str) -> Mount | None:
+def _by_path(mounts: Sequence[Mount]) -> dict[PurePosixPath, Mount]:
+    return {PurePosixPath(mount.path): mount for mount in reversed(mounts)}
+
+
+def _covering(mounts: Mapping[PurePosixPath, Mount], path: str) -> Mount | None:
     """Return the mount in which a container finds a path."""
-    above = [mount for mount in mounts if PurePosixPath(path).is_relative_to(mount.path)]
-    return max(above, key=lambda mount: len(mount.path), default=None)
+    own = PurePosixPath(path)
+    return next((mounts[each] for each in (own, *own.parents) if each in mounts), None)
 
 
 def _place(mount: Mount, path: str) -> str:
@@ -292,5 +307,5 @@ def _place(mount: Mount, path: str) -> str:
     return posixpath.normpath(posixpath.join(directory, mount.subpath, inner))
 
 
-def _mounts(service: SwarmService, source: str) -> bool:
-    return any(mount.source == source for mount in service.template.mounts)
+def _written(service: SwarmService) -> set[str]:
+    return {mount.data_name for mount in service.template.mounts if not mount.is_read_only}

@@ -6,6 +6,7 @@ import contextlib
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, field, replace
+from functools import cached_property
 from typing import Literal
 
 from nodeagent.core import json_records
@@ -60,6 +61,16 @@ class EngineFacts:
     ssh_ports: tuple[int, ...] = ()  # on which its sshd listens, if that is known
     consul_offset: int = 0
     subnet_size: int = 24  # the prefix length of a new overlay network
+
+    @cached_property
+    def network_names(self) -> dict[str, str]:
+        """By the id."""
+        return {network["Id"]: network["Name"] for network in self.networks}
+
+    @cached_property
+    def networks_by_name(self) -> dict[str, JsonObject]:
+        """The first of each name."""
+        return {network["Name"]: network for network in reversed(self.networks)}
 
 
 @frozen_dataclass

@@ -45,6 +45,7 @@ class VolumePlan:
 
     refusals: Sequence[VolumeRefusal]
     records: Records
+    labelled: Mapping[str, SwarmNode]  # all nodes as they are with those records, by the id
     new_volumes: Collection[str]
     directories: Sequence[tuple[SwarmNode, str]]  # to create
     carries: Sequence[Carry]
@@ -56,13 +57,18 @@ class VolumePlan:
     notes: Sequence[str]
     warnings: Sequence[str]
 
+    @cached_property
+    def stopped_names(self) -> set[str]:
+        return {service.name for service in self.stopped}
+
     def describe(self) -> Iterator[str]:
         carried = [each for each in self.carries if each.destination]
+        destinations = {each.destination for each in carried}
         for volume, node in self.records.items():
             kind = "directory" if volume.startswith("/") else "volume"
             if volume in self.new_volumes:
                 yield f"The new {kind} {volume} will be on {node.name}."
-            elif all(each.destination != volume for each in carried):
+            elif volume not in destinations:
                 yield f"The {kind} {volume} stays on {node.name}."
         for each in carried:
             yield (
@@ -99,23 +105,27 @@ class VolumePlanner:
         removed = self.left_over if self.is_pruning else []
         pinned = [self._with_pins(service) for service in self.services]
         change = StackChange(pinned, [service.name for service in removed], decided.records)
-        facts = list(judge_volumes(self.locations, change).values())
+        by_name = judge_volumes(self.locations, change)
+        facts = list(by_name.values())
         taken_over = list(filter(_has_starting_writer, facts))
         stopped = self._stopped(taken_over)
+        stopped_names = {each.name for each in stopped}
+        vacated = [each for each in facts if _is_written_by(each, stopped_names)]
         destinations = {each.destination for each in carries}
         new_volumes = [name for name in decided.records if self._facts[name].status == "new"]
         switches = [each for each in self._comparison.switches if self._may_switch(each.service)]
         return VolumePlan(
             refusals=self._refusals(facts, taken_over, [*removed, *stopped]),
             records=decided.records,
-            new_volumes=[name for name in new_volumes if name not in destinations],
+            labelled={node.id: change.labelled(node) for node in self.locations.swarm.nodes},
+            new_volumes=set(new_volumes) - destinations,
             directories=self._missing_directories(),
             carries=carries,
-            additions={each.name: self._additions(each, facts) for each in self.services},
+            additions={each.name: self._additions(each, by_name) for each in self.services},
             nodes=decided.nodes,
             removed=removed,
             stopped=stopped,
-            taken_over=[e.name for e in facts if e in taken_over or _is_written_by(e, stopped)],
+            taken_over={each.name for each in (*taken_over, *vacated)},
             notes=[*decided.notes, *map(self.advice.allowed_switch, switches)],
             warnings=[*decided.warnings, *self._warn_of_other_copies()],
         )
@@ -194,19 +204,18 @@ class VolumePlanner:
         wanted = self._decisions.constraints.get(service.name)
         if wanted is None:  # it is refused
             wanted = list(map(location_constraint, self._placement.pinned[service.name]))
-        return [pin for pin in wanted if not pins.is_among(pin, service.template.constraints)]
+        return pins.missing(wanted, service.template.constraints)
 
     def _with_pins(self, service: SwarmService) -> SwarmService:
         constraints = [*service.template.constraints, *self._missing_pins(service)]
         return SwarmService.with_spec(with_constraints(service, constraints))
 
-    def _additions(self, service: SwarmService, facts: Sequence[VolumeFacts]) -> Additions:
+    def _additions(self, service: SwarmService, facts: Mapping[str, VolumeFacts]) -> Additions:
         partners: set[str] = set()
         written = {each.data_name for each in service.template.mounts if not each.is_read_only}
-        for volume in facts:
-            if volume.name in written:  # even if it is scaled to 0 for now
-                partners.update(writer.service.name for writer in volume.planned_writers)
-                partners.update(self._writers[volume.name])
+        for name in filter(facts.__contains__, written):  # even if it is scaled to 0 for now
+            partners.update(writer.service.name for writer in facts[name].planned_writers)
+            partners.update(self._writers[name])
         if partners and (present := self.locations.swarm.by_name.get(service.name)):
             partners.update(set(partners_of(present)).intersection(self.inactive))
         has_limit = bool(self._placement.pinned[service.name]) and pins.lacks_limit(service)
@@ -225,10 +234,10 @@ class VolumePlanner:
         found = {}
         for service in self.services:
             nodes = self._decisions.nodes.get(service.name, ())
-            pinned = [
+            pinned = {
                 *self._placement.pinned[service.name],
                 *self._placement.own_copies[service.name],
-            ]
+            }
             for node, path in self._directories.to_create(service, nodes, pinned):
                 found[node.id, path] = (node, path)
         return list(found.values())
@@ -330,8 +339,9 @@ class VolumePlanner:
         self, volumes: Sequence[VolumeFacts], ending: Sequence[SwarmService]
     ) -> Iterator[VolumeRefusal]:
         """A node that is only cut off keeps its tasks, and would start the new one beside them."""
+        names = {service.name for service in ending}
         for volume in volumes:
-            if volume.status == "down" and _is_written_by(volume, ending):
+            if volume.status == "down" and _is_written_by(volume, names):
                 yield self.advice.writer_is_down(volume.planned_writers[0], volume)
 
     # -- Warnings
@@ -379,14 +389,15 @@ def _previous_writers(
     """Yield the services that stay in the file, but leave one of these volumes to another."""
     in_file = {service.name for service in services}
     for volume in volumes:
-        leaving = in_file - {writer.service.name for writer in volume.planned_writers}
-        for writer in _service_writers(volume):
-            if writer.service.name in leaving and not is_concurrent(writer.service):
-                yield writer.service
+        staying = {writer.service.name for writer in volume.planned_writers}
+        for service in (writer.service for writer in _service_writers(volume)):
+            is_leaving = service.name in in_file and service.name not in staying
+            if is_leaving and not is_concurrent(service):
+                yield service
 
 
-def _is_written_by(volume: VolumeFacts, services: Sequence[SwarmService]) -> bool:
-    return any(writer.service in services for writer in _service_writers(volume))
+def _is_written_by(volume: VolumeFacts, names: Collection[str]) -> bool:
+    return any(writer.service.name in names for writer in _service_writers(volume))
 
 
 def _service_writers(volume: VolumeFacts) -> list[ServiceWriter]:

@@ -117,7 +117,11 @@ class Constraint:
         return self.key.startswith((NODE_LABELS, ENGINE_LABELS))
 
     def is_met_by(self, node: SwarmNode) -> bool:
-        actual = attributes(node).get(self.key, "" if self.is_on_label else None)
+        actual: str | None
+        if self.key.startswith(NODE_LABELS):  # a node has a label for each of its volumes
+            actual = node.labels.get(self.key.removeprefix(NODE_LABELS), "")
+        else:
+            actual = _described(node).get(self.key, "" if self.is_on_label else None)
         if actual is None:
             return False
         if self.key != "node.ip":
@@ -147,12 +151,15 @@ def meets_constraints(template: TaskTemplate, node: SwarmNode) -> bool:
 
 def attributes(node: SwarmNode) -> dict[str, str]:
     """Return a node's value for each key that a constraint can have."""
+    return _described(node) | {NODE_LABELS + name: value for name, value in node.labels.items()}
+
+
+def _described(node: SwarmNode) -> dict[str, str]:
     description = node.description
     return {
         "node.id": node.id,
         "node.hostname": node.hostname,
         "node.role": node.role,
-        **{NODE_LABELS + name: value for name, value in node.labels.items()},
         "node.ip": node.seen_address,
         "node.platform.os": description.platform.os,
         "node.platform.arch": description.platform.architecture,

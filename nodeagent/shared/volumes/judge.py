@@ -43,6 +43,15 @@ class StackChange:
     removed: Collection[str] = ()  # the names of the services that it removes
     records: Mapping[str, SwarmNode] = field(default_factory=dict)  # new labels, by the volume
 
+    def labelled(self, node: SwarmNode) -> SwarmNode:
+        """Return a node with the labels that it has after this change."""
+        labels = dict(node.labels)
+        for volume, home in self.records.items():
+            labels.pop(location_label(volume), None)
+            if home.id == node.id:
+                labels[location_label(volume)] = "true"
+        return replace(node, labels=labels)
+
 
 NO_CHANGE = StackChange()
 
@@ -140,13 +149,12 @@ class _Judge:
         directory = self._directory_of(mount)
         present = self._present_writers.get(directory, [])
         planned = self._planned_writers.get(directory, [])
-        updated = {service.name for service in self.change.services}
         replaced, others = [], []
         for writer in present:
             service = writer.service.name if isinstance(writer, ServiceWriter) else ""
-            if isinstance(writer, ServiceWriter) and service in updated:
+            if isinstance(writer, ServiceWriter) and service in self._updated:
                 replaced.append(writer)
-            elif service not in self.change.removed:
+            elif service not in self._removed:
                 others.append(writer)
         return VolumeFacts(
             name=name,
@@ -160,6 +168,14 @@ class _Judge:
             planned_writers=planned,
             added_conflicts=writers.added_conflicts(planned, replaced, others),
         )
+
+    @cached_property
+    def _updated(self) -> set[str]:
+        return {service.name for service in self.change.services}
+
+    @cached_property
+    def _removed(self) -> set[str]:
+        return set(self.change.removed)
 
     @cached_property
     def _mounts(self) -> dict[str, Mount]:
@@ -186,16 +202,8 @@ class _Judge:
 
     @cached_property
     def _planned_writers(self) -> dict[str, list[ServiceWriter]]:
-        nodes = [self._after_change(node) for node in self.locations.swarm.nodes]
+        nodes = list(map(self.change.labelled, self.locations.swarm.nodes))
         return self._by_directory(self.change.services, SwarmListing((), (), nodes))
-
-    def _after_change(self, node: SwarmNode) -> SwarmNode:
-        labels = dict(node.labels)
-        for volume, home in self.change.records.items():
-            labels.pop(location_label(volume), None)
-            if home.id == node.id:
-                labels[location_label(volume)] = "true"
-        return replace(node, labels=labels)
 
     def _by_directory(
         self, services: Iterable[SwarmService], swarm: SwarmListing

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
+from typing import NamedTuple
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -43,6 +44,13 @@ from nodeagent.shared.volumes.mounts import (
     tasks_per_node,
     writes_to,
 )
+
+
+class _Use(NamedTuple):
+    """Where a service may run, and its tasks that have used each volume."""
+
+    allowed_ids: set[str]
+    tasks: dict[str, list[SwarmTask]]
 
 
 @frozen_dataclass
@@ -269,11 +277,10 @@ class Locations:
         unless the constraints allow only the node on which the services run.
         """
         users = _writers_or_all(self.users.get(volume, []), volume)
-        users = [each for each in users if not self.wrong_nodes(each)]
-        tasks = [task for user in users for task in self.swarm.all_tasks_of(user) if _has_run(task)]
-        tasks = [task for task in tasks if volume in _sources(task)]
+        uses = [use for each in users if (use := self._use_of(each))]
+        tasks = [task for use in uses for task in use.tasks.get(volume, ())]
         running_on = {task.node_id for task in tasks if task.is_running}
-        if len(running_on) == 1 and all(self.allowed_ids(user) == running_on for user in users):
+        if len(running_on) == 1 and all(use.allowed_ids == running_on for use in uses):
             return [node for node in self.swarm.nodes if node.id in running_on]
         used_on = {task.node_id for task in tasks}
         return [
@@ -281,6 +288,20 @@ class Locations:
             for node in self.swarm.nodes
             if node.id in used_on or (used_on and self._has_copy(node, volume))
         ]
+
+    def _use_of(self, service: SwarmService) -> _Use | None:
+        """Return None if it uses a wrong copy. This is worked out once for all its volumes."""
+        if service.name not in self._uses:
+            use = _Use(self.allowed_ids(service), {})
+            for task in filter(_has_run, self.swarm.all_tasks_of(service)):
+                for mount in task.template.mounts:
+                    use.tasks.setdefault(mount.data_name, []).append(task)
+            self._uses[service.name] = None if self.wrong_nodes(service) else use
+        return self._uses[service.name]
+
+    @cached_property
+    def _uses(self) -> dict[str, _Use | None]:
+        return {}
 
     def nodes_with_copy(self, volume: str) -> list[SwarmNode]:
         return [node for node in self.swarm.nodes if self._has_copy(node, volume)]
@@ -314,8 +335,8 @@ class Locations:
 
     def _has_copy(self, node: SwarmNode, volume: str) -> bool:
         """Whether a node last reported the volume, even if it is down, unless it was replaced."""
-        reported, is_replaced = self._reports.get(node.name), self.is_lost(Location("", node.id))
-        return reported is not None and volume in reported.names and not is_replaced
+        is_reported = volume in self._reported_names.get(node.name, ())
+        return is_reported and not self.is_lost(Location("", node.id))
 
     def allowed_ids(self, service: SwarmService) -> set[str]:
         """Return the nodes that the owner's constraints allow, even those that are down."""
@@ -334,6 +355,10 @@ class Locations:
         return {name: json_records.parse(LocalVolumes, texts[name].value) for name in names}
 
     @cached_property
+    def _reported_names(self) -> dict[str, set[str]]:
+        return {name: set(report.names) for name, report in self._reports.items() if report}
+
+    @cached_property
     def shared(self) -> SharedStorage:
         keys = [self.keys.shared_storage(node.name) for node in self.swarm.nodes]
         parsed = [
@@ -350,6 +375,8 @@ def wants_copy_per_node(service: SwarmService) -> bool:
 
 def _writers_or_all(services: Sequence[SwarmService], volume: str) -> Sequence[SwarmService]:
     """Return the services that show where a volume's data is: its writers, if it has any."""
+    if len(services) == 1:
+        return services
     return [service for service in services if writes_to(service, volume)] or services
 
 
@@ -360,7 +387,3 @@ def _has_run(task: SwarmTask) -> bool:
         or task.has_run
         or (task.state == "shutdown" and bool(task.container_id))
     )
-
-
-def _sources(task: SwarmTask) -> set[str]:
-    return {mount.data_name for mount in task.template.mounts}

@@ -18,7 +18,13 @@ LIMIT_OPTION = "--replicas-max-per-node=1"
 
 def is_among(pin: str, constraints: Iterable[str]) -> bool:
     """Whether a pin is one of these constraints, which the owner may have written with spaces."""
-    return any(each.replace(" ", "") == pin for each in constraints)
+    return not missing([pin], constraints)
+
+
+def missing(wanted: Iterable[str], constraints: Iterable[str]) -> list[str]:
+    """Return the wanted pins that are not among these constraints."""
+    present = {each.replace(" ", "") for each in constraints}
+    return [pin for pin in wanted if pin not in present]
 
 
 def has_pin(service: SwarmService, volume: str) -> bool:

@@ -29,6 +29,14 @@ class SharingGroup:
     sources: Sequence[str]  # the volumes and paths that connect them; none for a single service
 
 
+@frozen_dataclass
+class _Group:
+    """A `SharingGroup` that is still growing."""
+
+    services: list[SwarmService]
+    sources: dict[str, None]
+
+
 def sharing_groups(
     services: Sequence[SwarmService], shared: SharedStorage = NOTHING_SHARED
 ) -> list[SharingGroup]:
@@ -38,14 +46,15 @@ def sharing_groups(
         for place, mount in node_places(service, shared):
             writes = users.setdefault(place, {})
             writes[service.name] = writes.get(service.name, False) or not mount.is_read_only
-    groups = {service.name: SharingGroup([service], []) for service in services}
+    groups = {service.name: _Group([service], {}) for service in services}
     for place, own in users.items():
         for outer in _enclosing(place):
             others = users.get(outer, {})
             is_written = any(own.values()) or any(others.values()) or not place.startswith("/")
             if others and is_written and len({*own, *others}) > 1:
                 _merge(groups, [*others, *own], outer)
-    return list({id(group): group for group in groups.values()}.values())
+    distinct = {id(group): group for group in groups.values()}.values()
+    return [SharingGroup(group.services, list(group.sources)) for group in distinct]
 
 
 def node_places(service: SwarmService, shared: SharedStorage) -> Iterator[tuple[str, Mount]]:
@@ -67,9 +76,10 @@ def _enclosing(place: str) -> list[str]:
     return [place, *map(str, parents)]
 
 
-def _merge(groups: dict[str, SharingGroup], names: Sequence[str], source: str) -> None:
-    parts = {id(groups[name]): groups[name] for name in names}.values()
-    services = [service for part in parts for service in part.services]
-    sources = [each for part in parts for each in part.sources]
-    merged = SharingGroup(services, list(dict.fromkeys([*sources, source])))
-    groups.update(dict.fromkeys((service.name for service in services), merged))
+def _merge(groups: dict[str, _Group], names: Sequence[str], source: str) -> None:
+    merged, *parts = {id(groups[name]): groups[name] for name in names}.values()
+    for part in parts:
+        merged.services.extend(part.services)
+        merged.sources.update(part.sources)
+        groups.update(dict.fromkeys((service.name for service in part.services), merged))
+    merged.sources[source] = None

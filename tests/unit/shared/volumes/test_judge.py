@@ -103,7 +103,7 @@ def test_the_refusal_of_a_deployment_that(case):
 
 def test_with_prune_a_renamed_service_takes_over_the_volume():
     made = plan(cluster(DB), service("shop_pg"), is_pruning=True)
-    assert (made.refusals, made.removed, made.taken_over) == ([], [DB[0]], ["data"])
+    assert (made.refusals, made.removed, made.taken_over) == ([], [DB[0]], {"data"})
 
 
 @pytest.mark.parametrize("options", [{"ReadOnly": True}, {"labels": CONCURRENT}])
