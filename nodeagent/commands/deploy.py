@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import PLAN_HELP, seconds
+from nodeagent.commands.arguments import seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, HostError, UsageError
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from nodeagent.machine.protocols import Files
 
 TIMEOUT_S = 600.0
+PLAN_HELP = "show what would be done, without changing the stack; a node may pull an image"
 
 
 def add_to(commands: Any) -> None:
@@ -90,12 +91,27 @@ def logins_for(stack: StackSpecs, cluster: RemoteCluster) -> dict[str, str]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from nodeagent.laptop.deploy.read.files import read_project
-    from nodeagent.laptop.deploy.translate.fixes import override_file
-    from nodeagent.laptop.deploy.translate.stack import translate
-
     if arguments.json and (arguments.print_fixes or not arguments.plan):
         raise UsageError("--json prints the plan: use it with --plan, and without --print-fixes")
+    if arguments.print_fixes:
+        from nodeagent.laptop.deploy.translate.fixes import override_file
+
+        print(override_file(_read_project(arguments), str(arguments.directory)), end="")
+        return Exit.OK
+    cluster = open_cluster(arguments.directory)
+    from nodeagent.laptop.deploy.translate.stack import translate
+
+    project = _read_project(arguments)
+    stack = translate(project)
+    if not arguments.plan:
+        _ignore_secret_files(project, cluster.directory.files, cluster.say)
+    _deploy(cluster, stack, project.former_name or "", arguments)
+    return Exit.OK
+
+
+def _read_project(arguments: argparse.Namespace) -> Project:
+    from nodeagent.laptop.deploy.read.files import read_project
+
     project = read_project(
         arguments.files,
         os.environ,
@@ -103,16 +119,7 @@ def run(arguments: argparse.Namespace) -> int:
         profiles=arguments.profile,
         env_files=arguments.env_file,
     )
-    project = project.scaled(dict(arguments.scale))
-    if arguments.print_fixes:
-        print(override_file(project, str(arguments.directory)), end="")
-    else:
-        cluster = open_cluster(arguments.directory)
-        stack = translate(project)
-        if not arguments.plan:
-            _ignore_secret_files(project, cluster.directory.files, cluster.say)
-        _deploy(cluster, stack, project.former_name or "", arguments)
-    return Exit.OK
+    return project.scaled(dict(arguments.scale))
 
 
 def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], None]) -> None:
@@ -142,7 +149,7 @@ def _deploy(
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
     from nodeagent.laptop.deploy.plan_output import plan_json
     from nodeagent.laptop.deploy.target import DeployTarget
-    from nodeagent.laptop.services import find_manager
+    from nodeagent.laptop.services import ask_manager
 
     if arguments.json:
         cluster = replace(cluster, say=say_on_stderr)
@@ -156,14 +163,14 @@ def _deploy(
         former_name=former_name,
         switching=switching_services(stack, arguments),
     )
-    server, swarm = find_manager(cluster)
+    server, swarm, listed_at = ask_manager(cluster, stack.name)
     target = DeployTarget(cluster, server)
     deployment = Deployment(request, target, cluster.directory, cluster.clock, cluster.say)
     if arguments.json:
         print(json.dumps(plan_json(deployment.plan(swarm)), indent=2))
     elif arguments.plan:
         deployment.preview(swarm)
-    else:
+    elif not deployment.report_if_up(swarm, listed_at):
         deployment.run(swarm)
 
 

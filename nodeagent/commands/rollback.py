@@ -6,9 +6,9 @@ import argparse
 from functools import partial
 from typing import Any
 
-from nodeagent.commands.arguments import PLAN_HELP
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster, refuse_options
 from nodeagent.commands.deploy import (
+    PLAN_HELP,
     add_switch_option,
     add_timeout_option,
     logins_for,
@@ -36,6 +36,10 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.list:
+        given = {"--to": arguments.to is not None, "--plan": arguments.plan}
+        refuse_options(given, "cannot be combined with --list")
+    cluster = open_cluster(arguments.directory)
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.laptop.deploy import rollback
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
@@ -43,11 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import find_manager
 
-    if arguments.list:
-        given = {"--to": arguments.to is not None, "--plan": arguments.plan}
-        refuse_options(given, "cannot be combined with --list")
-    cluster = open_cluster(arguments.directory)
-    server, swarm = find_manager(cluster)
+    server, swarm = find_manager(cluster, arguments.stack)
     target, directory = DeployTarget(cluster, server), cluster.directory
     history = rollback.known_history(arguments.stack, target.read_releases(arguments.stack), swarm)
     if arguments.list:

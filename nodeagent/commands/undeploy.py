@@ -25,17 +25,18 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    cluster = open_cluster(arguments.directory)
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.deploy.undeploy import Undeployment
     from nodeagent.laptop.services import find_manager
 
-    cluster = open_cluster(arguments.directory)
-    target = DeployTarget(cluster, find_manager(cluster)[0])
+    server, swarm = find_manager(cluster, arguments.stack)
+    target = DeployTarget(cluster, server)
     undeployment = Undeployment(
         arguments.stack, arguments.volumes, target, cluster.directory, cluster.clock, cluster.say
     )
     if arguments.plan:
-        undeployment.preview()
+        undeployment.preview(swarm)
     else:
-        undeployment.run(partial(confirm, is_confirmed=arguments.yes))
+        undeployment.run(swarm, partial(confirm, is_confirmed=arguments.yes))
     return Exit.OK

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.laptop import backup
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
@@ -121,6 +120,8 @@ def describe_backups_of(
     cluster: RemoteCluster, name: str, onto: str = "NODE", except_volumes: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield the commands that restore a removed machine's volumes onto another node."""
+    from nodeagent.laptop import backup  # slow to load
+
     if not cluster.directory.storage_address():
         return
     together: dict[tuple[str, tuple[str, ...]], list[str]] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from nodeagent.core.errors import HostError
@@ -13,8 +13,12 @@ from nodeagent.machine.protocols import Clock, Host
 LOCK_INTERVAL_S = 0.1
 
 
-def attempts(clock: Clock, *, interval_s: float, timeout_s: float = math.inf) -> Iterator[float]:
+def attempts(
+    clock: Clock, *, interval_s: float | Callable[[float], float], timeout_s: float = math.inf
+) -> Iterator[float]:
     """Yield the elapsed seconds immediately, and again after each interval.
+
+    An interval can be a function of the elapsed seconds.
 
     The caller leaves the loop when its condition holds. If the loop runs to its end, the timeout
     has passed:
@@ -27,9 +31,15 @@ def attempts(clock: Clock, *, interval_s: float, timeout_s: float = math.inf) ->
     started_at = clock.monotonic()
     while True:
         yield clock.monotonic() - started_at
-        if clock.monotonic() - started_at >= timeout_s:
+        elapsed_s = clock.monotonic() - started_at
+        if elapsed_s >= timeout_s:
             return
-        clock.wait(interval_s)
+        clock.wait(interval_s(elapsed_s) if callable(interval_s) else interval_s)
+
+
+def backoff_s(elapsed_s: float) -> float:
+    """Return an interval that adds little to a short wait, and asks once a second in a long one."""
+    return min(max(elapsed_s / 8, 0.15), 1.0)
 
 
 @contextlib.contextmanager

@@ -33,6 +33,7 @@ DEFAULT_RESTART_DELAY_S = 5.0  # swarmkit api/defaults/service.go
 SHORT_RUN_S = 15.0  # a program that exits with 0 any sooner may have gone into the background
 MAX_SKEW_S = 10.0  # a timestamp that is further in the future says nothing about an age
 POLL_S = 1.0
+_MARGIN_S = 0.001  # for the rounding of ages
 
 Slot = Sequence[SwarmTask]
 JobState = Literal["running", "succeeded", "failed"]
@@ -123,10 +124,14 @@ def state_of(swarm: SwarmListing, service: SwarmService, ages: Ages) -> ServiceS
         if ended and not works_in_batches(service, ended):
             return ServiceState(service.name, "starting", _describe(ended[0]))
     for task in (task for slot in running for task in _running_tasks(swarm, slot)):
-        # A node that has just returned may not have reported yet that its tasks are gone.
-        if min(ages.of_state(task), ages.of(swarm.node_of(task).updated_at)) < STABLE_S:
+        if _stable_for(swarm, task, ages) < STABLE_S:
             return ServiceState(service.name, "settling", "its tasks have only just started")
     return ServiceState(service.name, "up")
+
+
+def _stable_for(swarm: SwarmListing, task: SwarmTask, ages: Ages) -> float:
+    """A node that has just returned may not have reported yet that its tasks are gone."""
+    return min(ages.of_state(task), ages.of(swarm.node_of(task).updated_at))
 
 
 def _current_slots(swarm: SwarmListing, service: SwarmService) -> list[Slot]:
@@ -358,16 +363,27 @@ def _is_crash(swarm: SwarmListing, failure: SwarmTask, ages: Ages) -> bool:
 
 
 def watch(
-    read: Callable[[], tuple[SwarmListing, float]], clock: Clock, timeout_s: float
+    read: Callable[[], tuple[SwarmListing, float]],
+    clock: Clock,
+    timeout_s: float,
+    interval_s: Callable[[float], float] = lambda _waited_s: POLL_S,
 ) -> Iterator[tuple[SwarmListing, dict[str, ServiceState], float]]:
     """Yield each listing with its states and the seconds waited, until the timeout.
 
     `read` returns the listing and its manager's time. Whatever the clocks say, a change happened
-    before the first listing that shows it, and after the listing before that.
+    before the first listing that shows it, and after the listing before that. So a long interval
+    does not delay "up": there is also a listing at the moment when the last service has settled.
     """
     happened_s: dict[float, float] = {}  # for each timestamp, on the scale of `waited_s`
     previous_s = -math.inf
-    for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
+    stable_at_s = -math.inf
+
+    def pause_s(waited_s: float) -> float:
+        if stable_at_s <= previous_s:
+            return interval_s(waited_s)
+        return min(interval_s(waited_s), max(stable_at_s - waited_s, 0.0))
+
+    for waited_s in polling.attempts(clock, interval_s=pause_s, timeout_s=timeout_s):
         listing, now = read()
         timestamps = {task.updated_at for task in listing.tasks}
         timestamps |= {node.updated_at for node in listing.nodes}
@@ -375,7 +391,18 @@ def watch(
             happened_s[timestamp] = max(waited_s - max(now - timestamp, 0.0), previous_s)
         previous_s = waited_s
         measured = {timestamp: waited_s - happened_s[timestamp] for timestamp in timestamps}
-        yield listing, _states(listing, Ages(now, measured)), waited_s
+        ages = Ages(now, measured)
+        states = _states(listing, ages)
+        stable_at_s = waited_s + _time_to_settle(listing, states, ages)
+        yield listing, states, waited_s
+
+
+def _time_to_settle(swarm: SwarmListing, states: Mapping[str, ServiceState], ages: Ages) -> float:
+    """Return the seconds until all settling services are up, if nothing happens; 0 for none."""
+    settling = [each for each in swarm.services if each.id in states]
+    settling = [each for each in settling if states[each.id].state == "settling"]
+    tasks = [task for service in settling for task in swarm.running_tasks(service)]
+    return max((STABLE_S - _stable_for(swarm, task, ages) + _MARGIN_S for task in tasks), default=0)
 
 
 def wait_until_up(

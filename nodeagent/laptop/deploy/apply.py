@@ -8,17 +8,17 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.redaction import redact
-from nodeagent.laptop.deploy.handover import Handover, TimedOut
+from nodeagent.laptop.deploy.handover import OUT_OF_SEQUENCE, RETRY_S, Handover, TimedOut
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.retirement import Retirement
-from nodeagent.laptop.deploy.rollout import EXITED, ServiceOutcome, StackRollout
+from nodeagent.laptop.deploy.rollout import EXITED, SETTLING, ServiceOutcome, StackRollout
 from nodeagent.laptop.deploy.service_plan import ServiceChange
 from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest, ServiceRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -28,11 +28,9 @@ from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared import service_state
 from nodeagent.shared.swarm_listing import SwarmListing
 
-POLL_S = 1.0
-RETRY_S = 10.0
 PRINTED_LOG_LINES = 10
 #: The Swarm has changed the service's version meanwhile, or has yet to release a port.
-_TRANSIENT_REFUSALS = ("out of sequence", "is already in use")
+_TRANSIENT_REFUSALS = (OUT_OF_SEQUENCE, "is already in use")
 
 
 @dataclass
@@ -57,11 +55,26 @@ class Applier:
             listing = self._send_and_follow(self._begin())
         except RefusedError:
             with contextlib.suppress(HostError, RefusedError):  # the agents retire them otherwise
-                self.retirement.retire_idle(self.target.read_swarm()[0])
+                self.retirement.retire_idle(self._read_swarm()[0])
             raise
         self.retirement.retire_idle(listing)
         self._remove_unused_files(listing)
         return listing
+
+    def is_done(self, swarm: SwarmListing, listed_at: float) -> bool:
+        """Whether `run` would neither change anything nor wait. This only judges the listing."""
+        plan = self.plan
+        is_unchanged = len(self._unchanged) == len(plan.services) and plan.volumes.changes_nothing
+        is_tidy = not (self.retirement.idle(swarm) or self._unused_files(swarm))
+        if plan.objects.requests or not (is_unchanged and is_tidy):
+            return False
+        _, states, _ = next(service_state.watch(lambda: (swarm, listed_at), self.clock, 0))
+        rollout = self._new_rollout()
+        rollout.update(swarm, states, self.clock.monotonic())
+        return not rollout.unfinished
+
+    def _read_swarm(self) -> tuple[SwarmListing, float]:
+        return self.target.read_swarm(*self.plan.seen.about)
 
     def _send_and_follow(self, rollout: StackRollout) -> SwarmListing:
         while True:
@@ -80,13 +93,17 @@ class Applier:
             self.say(f"Deploying stack {plan.stack.name} through {self.target.server.name}.")
         self._send(plan.objects.requests, [])
         self._handover.prepare_nodes()
+        return self._new_rollout()
+
+    def _new_rollout(self) -> StackRollout:
+        plan = self.plan
         ended = {task.id for task in plan.seen.swarm.tasks if task.has_ended}
         return StackRollout(
             names=list(self._unchanged),
             earlier_tasks=ended,
             say=self.say,
             specs={each.name: each.spec for each in plan.services},
-            on_trial=[each.name for each in plan.services if each.is_on_trial],
+            on_trial={each.name for each in plan.services if each.is_on_trial},
         )
 
     @cached_property
@@ -102,20 +119,21 @@ class Applier:
         )
 
     @cached_property
-    def _unchanged(self) -> list[str]:
-        return [each.name for each in self.plan.services if each.action == "unchanged"]
+    def _unchanged(self) -> Collection[str]:
+        return dict.fromkeys(e.name for e in self.plan.services if e.action == "unchanged")
 
     # -- The order
 
     def _ready(self, rollout: StackRollout) -> list[ServiceChange]:
         """Return the unsent services that have nothing left to wait for."""
+        sent = set(rollout.names)
 
         def is_ready(change: ServiceChange) -> bool:
             for name, condition in change.wanted.depends_on.items():
                 has_started_earlier = condition == "service_started" and name in self._unchanged
                 if not (has_started_earlier or rollout.meets(name, condition)):
                     return False
-            return all(name in rollout.names for name in self.plan.port_holders[change.name])
+            return sent.issuperset(self.plan.port_holders[change.name])
 
         return list(filter(is_ready, self._unsent))
 
@@ -167,7 +185,7 @@ class Applier:
         """Retry only what the Swarm has refused, since a job runs each time that it is accepted."""
         if not (objects or services):
             return
-        for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=RETRY_S):
+        for _ in polling.attempts(self.clock, interval_s=polling.backoff_s, timeout_s=RETRY_S):
             result = self.changes.send(objects, services)
             sent_services = services[: max(result.count - len(objects), 0)]
             objects, services = objects[result.count :], services[len(sent_services) :]
@@ -189,7 +207,7 @@ class Applier:
         """Return the first listing in which all services are up, or another one can be sent."""
         stack, timeout_s = self.plan.stack.name, self.timeout_s
         for listing, states, _ in service_state.watch(
-            self.target.read_swarm, self.clock, timeout_s
+            self._read_swarm, self.clock, timeout_s, partial(self._interval_s, rollout)
         ):
             rollout.update(listing, states, self.clock.monotonic())
             self._stop_exited(rollout, listing)
@@ -199,6 +217,15 @@ class Applier:
                 raise RefusedError(self._report(rollout, f"the deployment of {stack} has failed:"))
         title = f"stack {stack} is not up after {timeout_s:g} s; the Swarm keeps trying:"
         raise TimedOut(self._report(rollout, title))
+
+    def _interval_s(self, rollout: StackRollout, waited_s: float) -> float:
+        """Look often, unless a service is settling anyway and nothing waits to be sent."""
+        is_settling = any(each.text == SETTLING for each in rollout.unfinished)
+        return (
+            service_state.POLL_S
+            if is_settling and not self._unsent
+            else polling.backoff_s(waited_s)
+        )
 
     def _stop_exited(self, rollout: StackRollout, listing: SwarmListing) -> None:
         """Stop a program that may be meant to run once, within the Swarm's restart delay."""
@@ -252,12 +279,15 @@ class Applier:
 
     # -- Afterwards
 
+    def _unused_files(self, listing: SwarmListing) -> list[FileId]:
+        used = used_files(listing.services).union(self.kept_files)
+        return [each for each in self.plan.objects.other_versions if each not in used]
+
     def _remove_unused_files(self, listing: SwarmListing) -> None:
         """Remove old configs and secrets. The Swarm refuses if one is now in use again."""
-        used = used_files(listing.services).union(self.kept_files)
-        for kind, name in (each for each in self.plan.objects.other_versions if each not in used):
+        for kind, name in self._unused_files(listing):
             try:
-                self.changes.run_docker(kind, "rm", "--", name)
+                self.changes.remove(kind, [name])
                 self.say(one_line(f"Removed the unused {kind} {name}."))
             except HostError as error:
                 self.say(one_line(f"The unused {kind} {name} stays: {error.cause}"))

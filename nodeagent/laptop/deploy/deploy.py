@@ -20,7 +20,7 @@ from nodeagent.laptop.deploy.completion import complete
 from nodeagent.laptop.deploy.handover import TimedOut
 from nodeagent.laptop.deploy.image_lookup import ImageLookup
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
-from nodeagent.laptop.deploy.observe import Observation, involves_data, observe
+from nodeagent.laptop.deploy.observe import Observation, involves_data, may_be_unchanged, observe
 from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
@@ -84,6 +84,31 @@ class Deployment:
         self._say_conflicts(plan.seen.locations, ending)
         self.say(f"Nothing was changed. To {self._verb}, leave out --plan.")
 
+    def report_if_up(self, swarm: SwarmListing, listed_at: float) -> bool:
+        """Report success if `run` would neither change anything nor wait; else return False.
+
+        That needs no lock. If another command has it, then the Swarm, the stored release or the
+        record of a restore shows its work, or else this command has come before it.
+        """
+        stack = self._complete(swarm)
+        if not may_be_unchanged(stack, swarm, self._images.find(swarm)):
+            return False
+        try:
+            plan = self._plan(stack, self._observe(stack, swarm))
+        except RefusedError:  # the other command may be the cause
+            return False
+        changes = LockedChanges(self.target, _refuse_change)
+        recorder = ReleaseRecorder(stack.name, self.target, changes, self.say)
+        history, progress = recorder.read(), list[str]()
+        applier = replace(self._applier(plan, history, changes), say=progress.append)
+        if not (recorder.has_nothing_to_store(plan, history) and applier.is_done(swarm, listed_at)):
+            return False
+        self._print(plan)
+        for line in progress:
+            self.say(line)
+        self._say_success(plan, plan.seen.swarm)
+        return True
+
     def run(self, swarm: SwarmListing, confirm: Callable[[str], None] | None = None) -> None:
         """Return when all services are up. With `confirm`, only the confirmed plan is applied."""
         confirmed = None
@@ -94,7 +119,7 @@ class Deployment:
         while True:
             claimed = self._complete(swarm)  # before the lock, since a node may have to pull
             with self._locked(claimed, swarm) as confirm_lock:
-                swarm = self.target.read_swarm()[0]
+                swarm = self.target.read_swarm(self._stack.name)[0]
                 stack = self._complete(swarm)
                 if not _volume_names(stack) <= _volume_names(claimed):
                     continue
@@ -260,17 +285,24 @@ class Deployment:
             raise type(error)("\n".join([str(error), *self._next_steps(error, history)])) from None
         confirm_lock()  # otherwise another command may have begun to replace this release
         recorder.set_result(history, UP, after)
+        self._say_success(plan, after)
+
+    def _say_success(self, plan: Plan, after: SwarmListing) -> None:
         self._say_conflicts(replace(plan.seen.locations, swarm=after))
         for warning in plan.volumes.warnings:  # again, since the progress has filled the screen
             self.say(one_line(warning))
         self.say(Done(f"Stack {self._stack.name} is up."))
 
     def _apply(self, plan: Plan, history: History, changes: LockedChanges) -> SwarmListing:
-        retirement = Retirement({*history.service_names, *plan.stack.by_name}, self.target, changes)
+        applier = self._applier(plan, history, changes)
         if self.request.rollback_to:
             # The others are sent or removed, which a changed spec or id would prevent.
             left_alone = history.service_names.intersection(plan.stack.inactive_services)
-            replace(retirement, names=left_alone).retire_idle(plan.seen.swarm)
+            replace(applier.retirement, names=left_alone).retire_idle(plan.seen.swarm)
+        return applier.run()
+
+    def _applier(self, plan: Plan, history: History, changes: LockedChanges) -> Applier:
+        names = {*history.service_names, *plan.stack.by_name}
         return Applier(
             plan=plan,
             target=self.target,
@@ -280,9 +312,9 @@ class Deployment:
             say=self.say,
             timeout_s=self.request.timeout_s,
             explain=self.request.explain,
-            retirement=retirement,
+            retirement=Retirement(names, self.target, changes),
             kept_files=history.files,
-        ).run()
+        )
 
     def _next_steps(self, error: RefusedError, history: History) -> Iterator[str]:
         """Each command names its release, since the history may change before it is typed."""
@@ -303,6 +335,10 @@ class Deployment:
 
 def _without_lock() -> None:
     """Stands in for the confirmation of a lock."""
+
+
+def _refuse_change() -> None:
+    raise AssertionError("a change needs the lock")
 
 
 def _volume_names(stack: StackSpecs) -> set[str]:

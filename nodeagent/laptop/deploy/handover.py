@@ -4,23 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.service_plan import ServiceChange
-from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.laptop.deploy.target import DeployTarget, LabelUpdate
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmTask
+from nodeagent.shared.records.volume_records import location_label
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes import problems
 from nodeagent.shared.volumes.judge import StackChange, judge_volumes
 
-POLL_S = 1.0
+RETRY_S = 10.0  # for a change that the Swarm refuses for the moment
+OUT_OF_SEQUENCE = "out of sequence"  # the object's version has changed since it was read
+
+ReadSwarm = Callable[[], tuple[SwarmListing, float]]
 
 
 class TimedOut(RefusedError):
@@ -48,8 +52,8 @@ class Handover:
             missing.setdefault(node.id, (node, []))[1].append(path)
         for node, paths in missing.values():
             self.changes.make_directories(node, paths)
-        if commands := self._label_commands():
-            self.changes.run(" && ".join(commands))
+        if updates := self._label_updates():
+            self._label_nodes(updates)
 
     def needs_room(self, change: ServiceChange) -> bool:
         """Whether a service may need a volume or a port of one that has to stop."""
@@ -72,13 +76,13 @@ class Handover:
         self.has_made_room = True
         for service in volumes.stopped:
             if service.is_replicated:
-                self.changes.run_docker("service", "scale", "--detach", f"{service.name}=0")
+                self.changes.scale_to_zero(service.name)
             else:
-                self.changes.run_docker("service", "rm", service.id)
-        if volumes.removed:
-            self.changes.run_docker("service", "rm", *(service.id for service in volumes.removed))
+                self.changes.remove("service", [service.id])
+        self.changes.remove("service", [service.id for service in volumes.removed])
         if volumes.taken_over or volumes.carries:
-            self._wait_until_stopped(self._earlier_writers)
+            # Only the whole listing has the tasks of another stack's removed services.
+            self._wait_until_stopped(self._earlier_writers, self.target.read_swarm)
         for carry in volumes.carries:
             self.changes.carry_volume(carry.node, carry.volume, carry.destination, carry.labels)
 
@@ -87,25 +91,35 @@ class Handover:
         ids = {each.present.id for each in changes if each.present and each.action == "replace"}
         if not ids:
             return
-        if present := ids & {each.id for each in self.target.read_swarm()[0].services}:
-            self.changes.run_docker("service", "rm", *sorted(present))
+        read = partial(self.target.read_swarm, self.plan.stack.name)
+        self.changes.remove("service", sorted(ids & {each.id for each in read()[0].services}))
         self._wait_until_stopped(
-            lambda swarm: [task for task in live_tasks(swarm) if task.service_id in ids]
+            lambda swarm: [task for task in live_tasks(swarm) if task.service_id in ids], read
         )
 
-    def _label_commands(self) -> list[str]:
+    def _label_updates(self) -> list[LabelUpdate]:
         """Return one for each node. A former record goes first, and only if it has no data."""
-        added: dict[str, list[str]] = {}
-        commands = []
+        removed: dict[str, dict[str, str | None]] = {}
+        added: dict[str, dict[str, str | None]] = {}
         for volume, node in self.plan.volumes.records.items():
-            former = [each for each in self.plan.seen.locations.nodes_of(volume) if each != node]
-            commands += [problems.label_command("rm", [volume], each) for each in former]
-            added.setdefault(node.id, []).append(volume)
-        for node_id, volumes in added.items():
-            commands.append(
-                problems.label_command("add", volumes, self.plan.seen.swarm.node(node_id))
-            )
-        return commands
+            label = location_label(volume)
+            for former in self.plan.seen.locations.nodes_of(volume):
+                if former.id != node.id:
+                    removed.setdefault(former.id, {})[label] = None
+            added.setdefault(node.id, {})[label] = "true"
+        return [LabelUpdate(*each) for each in (*removed.items(), *added.items())]
+
+    def _label_nodes(self, updates: Sequence[LabelUpdate]) -> None:
+        """The Swarm refuses an update if an agent has changed the node at the same moment."""
+        for _ in polling.attempts(self.clock, interval_s=polling.backoff_s, timeout_s=RETRY_S):
+            result = self.changes.label_nodes(updates)
+            updates = updates[result.count :]
+            if not updates:
+                return
+            if OUT_OF_SEQUENCE not in result.error:
+                break
+        node = self.plan.seen.swarm.node(updates[0].node_id)
+        raise HostError("record the volumes of", node.name, one_line(result.error))
 
     def _earlier_writers(self, swarm: SwarmListing) -> list[SwarmTask]:
         """These may also be from `docker stack rm`, which does not wait for its tasks."""
@@ -118,8 +132,10 @@ class Handover:
         tasks = [task for task in live_tasks(swarm) if task.service_id in ids]
         return tasks + [task for volume in volumes for task in volume.stopping]
 
-    def _wait_until_stopped(self, find: Callable[[SwarmListing], Sequence[SwarmTask]]) -> None:
-        wait_until_stopped(find, self.target, self.directory, self.clock, self.say, self.timeout_s)
+    def _wait_until_stopped(
+        self, find: Callable[[SwarmListing], Sequence[SwarmTask]], read: ReadSwarm
+    ) -> None:
+        wait_until_stopped(find, read, self.directory, self.clock, self.say, self.timeout_s)
 
 
 def live_tasks(swarm: SwarmListing) -> list[SwarmTask]:
@@ -130,7 +146,7 @@ def live_tasks(swarm: SwarmListing) -> list[SwarmTask]:
 
 def wait_until_stopped(
     find: Callable[[SwarmListing], Sequence[SwarmTask]],
-    target: DeployTarget,
+    read: ReadSwarm,
     directory: ClusterDirectory,
     clock: Clock,
     say: Callable[[str], None],
@@ -138,8 +154,8 @@ def wait_until_stopped(
 ) -> None:
     """Return when `find` finds no task any more; raises TimedOut."""
     has_waited = False
-    for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
-        swarm = target.read_swarm()[0]
+    for _ in polling.attempts(clock, interval_s=polling.backoff_s, timeout_s=timeout_s):
+        swarm = read()[0]
         tasks = find(swarm)
         if not tasks:
             return

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.target import (
     AnonymousVolume,
     DeployTarget,
+    LabelUpdate,
     ObjectRequest,
     SendResult,
     ServiceRequest,
@@ -31,13 +34,30 @@ class LockedChanges:
         self.confirm_lock()
         return self.target.send(objects, services)
 
-    def run(self, script: str) -> None:
+    def label_nodes(self, updates: Sequence[LabelUpdate]) -> SendResult:
         self.confirm_lock()
-        self.target.run(script)
+        return self.target.label_nodes(updates)
 
-    def run_docker(self, *words: str) -> None:
+    def remove(
+        self,
+        kind: str,
+        names: Sequence[str],
+        node: SwarmNode | None = None,
+        report: Callable[[str], None] = lambda _name: None,
+    ) -> None:
+        """Remove all of them in their order; `report` receives the name of each that is gone."""
+        while names:
+            self.confirm_lock()
+            result = self.target.remove(kind, names, node)
+            for name in names[: result.count]:
+                report(name)
+            names = names[result.count :]
+            if result.error:
+                raise HostError("remove the", f"{kind} {names[0]}", one_line(result.error))
+
+    def scale_to_zero(self, service: str) -> None:
         self.confirm_lock()
-        self.target.run_docker(*words)
+        self.target.scale_to_zero(service)
 
     def make_directories(self, node: SwarmNode, paths: Collection[str]) -> None:
         self.confirm_lock()

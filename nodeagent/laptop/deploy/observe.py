@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy import images
+from nodeagent.laptop.deploy import fields, images
 from nodeagent.laptop.deploy.directories import mounted_paths
 from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.specs import StackSpecs
@@ -15,8 +15,11 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.judge import sharing_data
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import anonymous_mounts, has_data, is_disposable, local_mounts
+
+_PLANNED_FIELDS = ("image", "networks", "secrets", "configs")  # which get an id or a digest
 
 
 @frozen_dataclass
@@ -29,6 +32,7 @@ class Observation:
     images: Mapping[str, Image] = field(default_factory=dict)  # by the service's name
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # the user's, by registry
     ssh_ports: Sequence[int] = ()  # of the nodes
+    about: Sequence[str] = ()  # the stacks and services whose tasks a listing has to contain
 
     @property
     def swarm(self) -> SwarmListing:
@@ -43,7 +47,10 @@ def observe(
     chosen: Mapping[str, Image],
     logins: Mapping[str, str],
 ) -> Observation:
-    """Return the observation, with a number of requests that does not depend on the services'."""
+    """Return the observation, with a number of requests that does not depend on the services'.
+
+    `swarm` has the stack's tasks. Those of other services are read only if they share its data.
+    """
     services = _services(stack, swarm)
     locations = Locations(swarm, keys, {})
     listings: Mapping[str, NodeListings] = {}
@@ -53,6 +60,10 @@ def observe(
     if nodes := swarm.nodes if paths else _nodes_to_ask(stack, locations, chosen):
         volumes = {mount.source for each in stack.services for mount in local_mounts(each.service)}
         locations, listings = target.ask_nodes(locations, nodes, paths | volumes)
+    others = {each.stack or each.name for each in sharing_data(locations, services)} - {stack.name}
+    about = [stack.name, *sorted(others)]
+    if others:
+        locations = replace(locations, swarm=target.read_swarm(*about)[0])
     present = [service for service in services if service.id]
     network_ids = {network.network_id for service in present for network in service.networks}
     engine = target.read_engine(sorted(network_ids))
@@ -65,6 +76,7 @@ def observe(
         images=chosen,
         logins=logins,
         ssh_ports=sorted({*engine.ssh_ports, *target.login_ports()}),
+        about=about,
     )
 
 
@@ -73,6 +85,20 @@ def observe_services(stack: str, swarm: SwarmListing, target: DeployTarget) -> O
     own = [service for service in swarm.services if service.stack == stack]
     engine = target.read_engine([each.network_id for service in own for each in service.networks])
     return Observation(Locations(swarm, keys_of(""), {}), target.server.name, engine)
+
+
+def may_be_unchanged(stack: StackSpecs, swarm: SwarmListing, chosen: Mapping[str, Image]) -> bool:
+    """Guess from the listing alone. A wrong guess only costs time, since the plan decides."""
+    for wanted in stack.services:
+        present = swarm.by_name.get(wanted.name)
+        if present is None or present.is_job or present.replicas != wanted.service.replicas:
+            return False
+        found = fields.differences(present.spec, wanted.spec)
+        names = [each.name for each in found if each.part in ("task", "endpoint")]
+        has_its_image = present.template.image == chosen[wanted.name].reference
+        if not (has_its_image and all(name.startswith(_PLANNED_FIELDS) for name in names)):
+            return False
+    return True
 
 
 def involves_data(stack: StackSpecs, swarm: SwarmListing) -> bool:

@@ -24,6 +24,7 @@ from nodeagent.machine.ssh.remote_programs import (
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
 RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py
 _REGISTRY_TIMEOUT_S = 20
+_BATCH_S = 2  # far less than a lock outlasts its confirmation
 _SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
 # The Engine has one status for most errors of a registry. These are Go's words for a failure of the
 # network, and the statuses of a server that is out of order; anything else is a refusal.
@@ -120,6 +121,33 @@ def send(objects: "list[dict[str, Any]]", services: "list[dict[str, Any]]") -> "
     except OSError as error:
         return {"count": count, "error": str(error)}
     return {"count": count, "error": ""}
+
+
+def label_nodes(updates: "list[dict[str, Any]]") -> "dict[str, Any]":
+    """Apply `LabelUpdate`s in their order, up to the first that fails. Return a `SendResult`."""
+    for count, update in enumerate(updates):
+        path = f"/nodes/{update['node_id']}"
+        try:
+            node = ask_engine(path)
+            labels = {**(node["Spec"].get("Labels") or {}), **update["labels"]}
+            node["Spec"]["Labels"] = {key: it for key, it in labels.items() if it is not None}
+            ask_engine(f"{path}/update?version={node['Version']['Index']}", node["Spec"])
+        except OSError as error:
+            return {"count": count, "error": str(error)}
+    return {"count": len(updates), "error": ""}
+
+
+def remove(kind: str, names: "list[str]") -> "dict[str, Any]":
+    """Remove objects, up to the first that fails or for `_BATCH_S`. Return a `SendResult`."""
+    deadline = time.monotonic() + _BATCH_S
+    for count, name in enumerate(names):
+        if count and time.monotonic() > deadline:
+            return {"count": count, "error": ""}
+        try:  # a large volume takes long
+            ask_engine(f"/{kind}s/{urllib.parse.quote(name, '')}", method="DELETE", timeout_s=None)
+        except OSError as error:
+            return {"count": count, "error": str(error)}
+    return {"count": len(names), "error": ""}
 
 
 def _send_service(request: "dict[str, Any]") -> None:

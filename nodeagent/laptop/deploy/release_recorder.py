@@ -12,7 +12,7 @@ from nodeagent.laptop.deploy import releases
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.releases import UNFINISHED, UP, Content, History, Release
-from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest
 from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.service_state import states_of
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -27,10 +27,10 @@ class ReleaseRecorder:
 
     def store(self, plan: Plan, rollback_to: Release | None) -> History:
         """Return the history whose current release is the plan's; raises HostError."""
-        history, content = self._read(), releases.planned_content(plan)
+        history, content = self.read(), releases.planned_content(plan)
         if history.as_seen(plan.seen) is not history:  # its own command has ended too early
             self.set_result(history, UP, plan.seen.swarm)
-            history = self._read()
+            history = self.read()
         if rollback_to:
             content = replace(rollback_to.content, rollback_to=rollback_to.number)
         current = history.current
@@ -46,20 +46,18 @@ class ReleaseRecorder:
             contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
         if error := self.changes.send(history.additions(contents), []).error:
             raise HostError("store a release of", self.stack, one_line(error))
-        return self._without_surplus(self._read())
+        return self._without_surplus(self.read())
+
+    def has_nothing_to_store(self, plan: Plan, history: History) -> bool:
+        """Whether the plan's release is the current one, and is recorded as it runs."""
+        current = history.current
+        if current is None or history.surplus or _result_request(current, UP, plan.seen.swarm):
+            return False
+        return releases.planned_content(plan).is_same_as(current.content)
 
     def set_result(self, history: History, result: str, swarm: SwarmListing | None = None) -> None:
         """Record how the current release has ended; for one that is up, also what `swarm` runs."""
-        current = history.current
-        if current is None:
-            return
-        replicas, finished = {}, []
-        for service in swarm.services if swarm else ():
-            if service.name in current.content.replicas:
-                replicas[service.name] = service.replicas
-                has_ended = service.is_retired or (swarm and has_done_its_work(swarm, service))
-                finished += [service.name] if has_ended else []
-        request = current.with_result(result, replicas, finished)
+        request = _result_request(history.current, result, swarm) if history.current else None
         if request is None:
             return
         try:
@@ -69,7 +67,7 @@ class ReleaseRecorder:
         if error:
             self.say(one_line(f"Warning: the release's result was not stored: {error}"))
 
-    def _read(self) -> History:
+    def read(self) -> History:
         return History.parse(self.stack, self.target.read_releases(self.stack))
 
     def _first_release(self, history: History, plan: Plan) -> Content | None:
@@ -89,6 +87,17 @@ class ReleaseRecorder:
 
     def _without_surplus(self, history: History) -> History:
         """Releases go before their secrets do, so each listed release can be deployed."""
-        if history.surplus:
-            self.changes.run_docker("config", "rm", "--", *(each.name for each in history.surplus))
+        self.changes.remove("config", [each.name for each in history.surplus])
         return history
+
+
+def _result_request(
+    release: Release, result: str, swarm: SwarmListing | None
+) -> ObjectRequest | None:
+    replicas, finished = {}, []
+    for service in swarm.services if swarm else ():
+        if service.name in release.content.replicas:
+            replicas[service.name] = service.replicas
+            has_ended = service.is_retired or (swarm and has_done_its_work(swarm, service))
+            finished += [service.name] if has_ended else []
+    return release.with_result(result, replicas, finished)

@@ -23,15 +23,18 @@ class Retirement:
 
     def retire_idle(self, swarm: SwarmListing) -> None:
         """Retire what has ended, and the jobs that wait for a node and might start at any time."""
-        for service in (each for each in swarm.services if each.name in self.names):
-            if jobs.can_be_retired(swarm, service) or _waits_for_a_node(swarm, service):
-                self.retire(swarm, service)
+        for service in self.idle(swarm):
+            self.retire(swarm, service)
+
+    def idle(self, swarm: SwarmListing) -> list[SwarmService]:
+        own = [each for each in swarm.services if each.name in self.names]
+        return [e for e in own if jobs.can_be_retired(swarm, e) or _waits_for_a_node(swarm, e)]
 
     def retire(self, swarm: SwarmListing, service: SwarmService, error: str = "") -> None:
         spec = jobs.retired_spec(swarm, service, self._read_log, error)
         request = ServiceRequest(service.name, spec, id=service.id, expected=service.spec)
         if service.is_swarm_job or service.is_global:
-            self.changes.run_docker("service", "rm", service.id)
+            self.changes.remove("service", [service.id])
             request = ServiceRequest(service.name, spec)
         self.changes.send([], [request])
 

@@ -26,6 +26,7 @@ EXITED_PATIENCE_S = 30.0
 # only need it to have started, they wait no longer than this: its health may depend on them.
 STARTED_PATIENCE_S = 15.0
 EXITED = "it has exited with 0, and was stopped because it has no `restart`"
+SETTLING = "running; checking that it stays up"
 
 
 @frozen_dataclass
@@ -246,7 +247,7 @@ def _progress(service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceS
     if state is None:
         return "the job is running"
     if state.state == "settling":
-        return "running; checking that it stays up"
+        return SETTLING
     running = sum(task.is_running and service.is_current(task) for task in tasks)
     total = "" if service.is_global else f" of {service.replicas}"
     return f"{'updating' if service.is_updating else 'starting'}, {running}{total} tasks running"

@@ -7,13 +7,13 @@ import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import backup, volumes
+from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.machines.machine_list import Target
@@ -32,12 +32,14 @@ from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.jobs import LOG_LINES
-from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import node_report
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import LockStore
 from nodeagent.shared.volumes.mounts import SharedStorage
+
+if TYPE_CHECKING:
+    from nodeagent.shared.reports.backup_list import BackupListing
 
 # `docker service logs` can hang if a node is down. Its own messages have no timestamp.
 LOG_SCRIPT = (
@@ -91,6 +93,14 @@ class ServiceRequest:
     id: str = ""
     expected: JsonObject | None = field(default=None, repr=False)
     login: str = field(default="", repr=False)
+
+
+@frozen_dataclass
+class LabelUpdate:
+    """One update of a node's labels."""
+
+    node_id: str
+    labels: Mapping[str, str | None]  # None removes a label
 
 
 @frozen_dataclass
@@ -166,9 +176,12 @@ class DeployTarget:
         consul = RemoteConsul(self.cluster, self._servers, purpose="lock the stack in")
         return consul if is_patient else replace(consul, patience_s=0)
 
-    def read_swarm(self) -> tuple[SwarmListing, float]:
-        """Return the listing, and the time on its server."""
-        return RemoteServices(self.cluster, self._servers).read()
+    def read_swarm(self, *about: str) -> tuple[SwarmListing, float]:
+        """Return the listing, and the time on its server.
+
+        With names of stacks or services, the tasks of all others may be missing.
+        """
+        return RemoteServices(self.cluster, self._servers, about).read()
 
     def read_records(self, locations: Locations) -> Locations:
         return volumes.with_records(self.cluster, self._servers, locations)
@@ -239,17 +252,21 @@ class DeployTarget:
             return self.cluster.shell.call(*arguments, timeout_s=COMMAND_TIMEOUT_S).output
         return ""
 
-    def run(self, script: str) -> None:
-        self.cluster.shell.run(self.server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
+    def label_nodes(self, updates: Sequence[LabelUpdate]) -> SendResult:
+        script = script_for(on_node.label_nodes, list(map(asdict, updates)))
+        return read_record(self.cluster, self.server, script, SendResult)
 
-    def run_docker(self, *words: str, node: SwarmNode | None = None) -> None:
-        """Run Docker's client on the manager, or on a node that `list_nodes` has reached."""
+    def remove(self, kind: str, names: Sequence[str], node: SwarmNode | None = None) -> SendResult:
+        """Remove the first few, through the manager or a node that `list_nodes` has reached."""
         machine = self.cluster.machine_of(node) if node else self.server
         assert machine is not None
-        script = shlex.join(["docker", *words])
-        self.cluster.shell.run(
-            machine.ssh, script, timeout_s=CHANGE_TIMEOUT_S if node else COMMAND_TIMEOUT_S
-        )
+        timeout_s = CHANGE_TIMEOUT_S if node else COMMAND_TIMEOUT_S
+        script = script_for(on_node.remove, kind, names)
+        return read_record(self.cluster, machine, script, SendResult, timeout_s=timeout_s)
+
+    def scale_to_zero(self, service: str) -> None:
+        script = 'docker service scale --detach "$1=0"'
+        self.cluster.shell.run(self.server.ssh, script, service, timeout_s=COMMAND_TIMEOUT_S)
 
     def make_directories(self, node: SwarmNode, paths: Collection[str]) -> None:
         """Create them for root, as the Engine does for Compose."""
@@ -269,6 +286,8 @@ class DeployTarget:
 
     def back_up(self) -> tuple[BackupListing, BackupListing, bool]:
         """Run `backup --now`; return the backups before and after it, and whether it succeeded."""
+        from nodeagent.laptop import backup  # slow to load
+
         server, before = backup.read_listing(self.cluster)
         try:
             run_command(self.cluster, server, "backup", "--now")

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
+from itertools import groupby
+from typing import TYPE_CHECKING, NoReturn
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
@@ -17,6 +18,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy import releases
 from nodeagent.laptop.deploy.handover import live_tasks, wait_until_stopped
+from nodeagent.laptop.deploy.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.observe import Observation, observe_services
 from nodeagent.laptop.deploy.refusal import unknown_stack_error
 from nodeagent.laptop.deploy.releases import History
@@ -27,18 +29,20 @@ from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmTask
 from nodeagent.shared.backups.backup_volumes import mounts, named_volumes
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
-from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import Claim, DataLock
 
+if TYPE_CHECKING:
+    from nodeagent.shared.reports.backup_list import BackupListing
+
 TIMEOUT_S = 600.0  # for the lock, and for containers to stop
 IN_USE_TIMEOUT_S = 30.0  # for the Swarm to remove the tasks and containers that have stopped
-POLL_S = 1.0
 
 
 @frozen_dataclass
@@ -60,12 +64,12 @@ class Undeployment:
     clock: Clock
     say: Callable[[str], None]
 
-    def preview(self) -> None:
-        self._print(self._survey())
+    def preview(self, swarm: SwarmListing) -> None:
+        self._print(self._survey(swarm))
         self.say("Nothing was changed. To remove the stack, leave out --plan.")
 
-    def run(self, confirm: Callable[[str], None]) -> None:
-        confirmed = self._survey()
+    def run(self, swarm: SwarmListing, confirm: Callable[[str], None]) -> None:
+        confirmed = self._survey(swarm)
         self._print(confirmed)
         count = len({each.name for each in confirmed.removal.removed_volumes})
         volumes = f", and the data in {count} volume{'s' * (count > 1)}" * bool(count)
@@ -76,7 +80,7 @@ class Undeployment:
         )
         lock = DataLock(self.target.consul(is_patient=True), self._keys, self.clock, claim)
         with lock.held(self.say, TIMEOUT_S):
-            survey = self._survey()
+            survey = self._survey(self.target.read_swarm(self.stack)[0])
             if not set(survey.removal.lines()) <= set(confirmed.removal.lines()):
                 raise RefusedError(
                     "the stack has changed meanwhile, so nothing was removed: run this again"
@@ -89,8 +93,8 @@ class Undeployment:
 
     # -- Planning
 
-    def _survey(self) -> _Survey:
-        target, swarm = self.target, self.target.read_swarm()[0]
+    def _survey(self, swarm: SwarmListing) -> _Survey:
+        target = self.target
         locations = target.read_records(Locations(swarm, self._keys, {}))
         seen = replace(observe_services(self.stack, swarm, target), locations=locations)
         history = History.parse(self.stack, target.read_releases(self.stack))
@@ -145,6 +149,7 @@ class Undeployment:
 
     def _remove(self, survey: _Survey, confirm_lock: Callable[[], None]) -> None:
         removal, target = survey.removal, self.target
+        changes = LockedChanges(target, confirm_lock)
         saved = [
             each for each in removal.removed_volumes if each.needs_backup and survey.has_storage
         ]
@@ -154,19 +159,17 @@ class Undeployment:
             stored += self._store_services(survey)
             if saved:
                 self._back_up_services()
-                confirm_lock()
             self.say(f"Removing the services of stack {self.stack}.")
-            target.run_docker("service", "rm", *(service.id for service in removal.services))
+            changes.remove("service", [service.id for service in removal.services])
         find = partial(self._own_tasks, {service.id for service in removal.services})
-        wait_until_stopped(find, target, self.directory, self.clock, self.say, TIMEOUT_S)
+        read = partial(target.read_swarm, self.stack)
+        wait_until_stopped(find, read, self.directory, self.clock, self.say, TIMEOUT_S)
         if saved:
             self._back_up_volumes(saved)
-        for each in (*removal.removed_volumes, *removal.objects):
-            if not each.stays_because:
-                confirm_lock()
-                self._remove_object(each, survey.seen.swarm)
-        if stored:
-            target.run_docker("config", "rm", "--", *stored)
+        removed = [e for e in (*removal.removed_volumes, *removal.objects) if not e.stays_because]
+        for (kind, name), group in groupby(removed, lambda each: (each.kind, each.node)):
+            self._remove_objects(changes, kind, list(group), survey.seen.swarm.ready_node(name))
+        changes.remove("config", stored)
         self._report(survey, saved)
 
     def _own_tasks(self, service_ids: Collection[str], swarm: SwarmListing) -> list[SwarmTask]:
@@ -200,7 +203,7 @@ class Undeployment:
     def _back_up_volumes(self, volumes: Sequence[StackObject]) -> None:
         """Raise RefusedError unless each has a new backup. Other volumes' failures do not count."""
         self.say("Backing up the volumes.")
-        stopped_at = self.target.read_swarm()[1]
+        stopped_at = self.target.read_swarm(self.stack)[1]
         before, after, has_succeeded = self.target.back_up()
         since = 0.0 if has_succeeded else stopped_at
         missing = [
@@ -228,18 +231,30 @@ class Undeployment:
             "nodeagent", "ssh", self.directory.path, *filter(None, [each.node]), *words
         )
 
-    def _remove_object(self, each: StackObject, swarm: SwarmListing) -> None:
-        node = swarm.ready_node(each.node)
-        for _ in polling.attempts(self.clock, interval_s=POLL_S, timeout_s=IN_USE_TIMEOUT_S):
+    def _remove_objects(
+        self,
+        changes: LockedChanges,
+        kind: str,
+        objects: Sequence[StackObject],
+        node: SwarmNode | None,
+    ) -> None:
+        """Each of them may still be in use for a while."""
+        left, progress_s = {each.name: each for each in objects}, self.clock.monotonic()
+
+        def report(name: str) -> None:
+            nonlocal progress_s
+            progress_s = self.clock.monotonic()
+            self.say(one_line(f"Removed the {left.pop(name)}."))
+
+        for _ in polling.attempts(self.clock, interval_s=polling.backoff_s):
             try:
-                self.target.run_docker(each.kind, "rm", "--", each.name, node=node)
+                changes.remove(kind, list(left), node, report)
             except HostError as error:
-                cause = error.cause
-            else:
-                self.say(one_line(f"Removed the {each}."))
-                return
-        title = one_line(f"the {each} could not be removed: {cause}")
-        raise RefusedError(f"{title}. Fix that, and run this again.")
+                if self.clock.monotonic() - progress_s < IN_USE_TIMEOUT_S:
+                    continue
+                title = f"the {next(iter(left.values()))} could not be removed: {error.cause}"
+                raise RefusedError(f"{one_line(title)}. Fix that, and run this again.") from None
+            return
 
     def _report(self, survey: _Survey, saved: Sequence[StackObject]) -> None:
         removal = survey.removal

@@ -57,6 +57,11 @@ class VolumePlan:
     notes: Sequence[str]
     warnings: Sequence[str]
 
+    @property
+    def changes_nothing(self) -> bool:
+        on_nodes = self.records or self.directories or self.carries or self.taken_over
+        return not (on_nodes or self.removed or self.stopped)
+
     @cached_property
     def stopped_names(self) -> set[str]:
         return {service.name for service in self.stopped}

@@ -57,12 +57,11 @@ def _tasks_about(names: "list[str]", services: "list[Any]") -> "list[Any]":
     That includes the tasks of a stack's removed services, and of the services that may share data
     with a named service.
     """
-    stacks = {_stack_of(each) for each in services}
     named = [each for each in services if any(_may_mean(name, each) for name in names)]
     tasks = {}
     for name in names:
-        if name in stacks or not named:  # a stack without services may still have tasks
-            tasks.update(_list_tasks(label=[f"{_STACK_LABEL}={name}"]))
+        # A stack without services may still have tasks, even if another service has its name.
+        tasks.update(_list_tasks(label=[f"{_STACK_LABEL}={name}"]))
         if _TASK_ID.fullmatch(name):
             ids = {task["ServiceID"] for task in _list_tasks(id=[name]).values()}
             named += [each for each in services if each["ID"] in ids]

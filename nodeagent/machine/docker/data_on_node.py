@@ -40,14 +40,18 @@ _PROBE_LIFETIME_S = 600  # an older one was left by a command that was killed
 def examine_images(requests: "dict[str, dict[str, Any]]") -> "dict[str, Any]":
     """Return the fields of `NodeImages` for these `ImageRequest`s, by the same keys."""
     found, errors = {}, {}
+    known: dict[str, Any] = {}  # by the request: many services may have one image
     for key, request in requests.items():
-        image = request["image"]
+        image, text = request["image"], json.dumps(request)
+        if text in known:
+            found[key] = known[text]
+            continue
         try:
             if request["may_pull"] and _inspect_image(image) is None:
                 _pull(image, request["login"])
             details = _inspect_image(image)
             if details is not None:
-                found[key] = _contents(details, request)
+                found[key] = known[text] = _contents(details, request)
         except OSError as error:
             errors[key] = str(error)
     return {"found": found, "errors": errors}

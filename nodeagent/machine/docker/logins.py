@@ -26,7 +26,7 @@ def read_logins(registries: Collection[str], warn: Callable[[str], None]) -> dic
     A login that cannot be read is only a warning, since the images may be public.
     """
     logins = {}
-    for registry in sorted(registries):
+    for registry in sorted(registries) if _has_settings() else ():
         answers: queue.SimpleQueue[str | Exception] = queue.SimpleQueue()
         threading.Thread(target=_read_login, args=(registry, answers), daemon=True).start()
         try:
@@ -38,6 +38,13 @@ def read_logins(registries: Collection[str], warn: Callable[[str], None]) -> dic
         elif answer:
             logins[registry] = answer
     return logins
+
+
+def _has_settings() -> bool:
+    """Whether Docker's library could find any login. Loading it takes a tenth of a second."""
+    has_variable = any(map(os.environ.get, (LOGINS_VARIABLE, "DOCKER_CONFIG")))
+    files = map(os.path.expanduser, ("~/.docker/config.json", "~/.dockercfg"))
+    return has_variable or any(map(os.path.exists, files))
 
 
 def _read_login(registry: str, answers: queue.SimpleQueue[str | Exception]) -> None:

@@ -157,14 +157,20 @@ def connect_to_engine(timeout_s: "float | None" = _TIMEOUT_S) -> Any:
     return connection
 
 
-def ask_engine(path: str, body: Any = None, registry_auth: str = "", method: str = "GET") -> Any:
+def ask_engine(
+    path: str,
+    body: Any = None,
+    registry_auth: str = "",
+    method: str = "GET",
+    timeout_s: "float | None" = _TIMEOUT_S,
+) -> Any:
     """Return the Engine's answer, or raise OSError. With a body, the request is a POST."""
     import http.client
 
     headers = {"Content-Type": "application/json"}
     if registry_auth:
         headers["X-Registry-Auth"] = registry_auth
-    connection = connect_to_engine()
+    connection = connect_to_engine(timeout_s)
     try:
         if body is None:
             connection.request(method, path, headers=headers)

@@ -20,6 +20,7 @@ from nodeagent.shared.records.volume_records import Location, location_label
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import writers
 from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.mounts import local_mounts, shared_mounts
 from nodeagent.shared.volumes.writers import Conflict, ContainerWriter, ServiceWriter, Writer
 
 #: What is known about a volume's live copy, and what `VolumeFacts.homes` then are.
@@ -103,6 +104,22 @@ def find_live_copy(locations: Locations, volume: str) -> tuple[VolumeStatus, lis
     return "unrecorded" if homes else "new", homes
 
 
+def sharing_data(locations: Locations, services: Iterable[SwarmService]) -> list[SwarmService]:
+    """Return the Swarm's services whose tasks matter for what these services mount."""
+    judge, shared = _Judge(locations, NO_CHANGE), locations.shared
+
+    def places(mounts: Iterable[Mount]) -> set[str]:
+        named = [mount for mount in mounts if mount.source]
+        return {place for each in named for place in (each.data_name, judge.directory_of(each))}
+
+    own = places(mount for service in services for mount in service.template.mounts)
+    return [
+        each
+        for each in (locations.swarm.services if own else ())
+        if not own.isdisjoint(places([*local_mounts(each, shared), *shared_mounts(each, shared)]))
+    ]
+
+
 def stopping_writes(swarm: SwarmListing) -> Iterator[tuple[SwarmTask, Mount]]:
     """Yield the writable mounts of the tasks that the Swarm has ended, but that may still write.
 
@@ -146,7 +163,7 @@ class _Judge:
     def facts_of(self, name: str) -> VolumeFacts:
         status, homes = find_live_copy(self.locations, name)
         mount = self._mounts.get(name, Mount({"Source": name}))
-        directory = self._directory_of(mount)
+        directory = self.directory_of(mount)
         present = self._present_writers.get(directory, [])
         planned = self._planned_writers.get(directory, [])
         replaced, others = [], []
@@ -210,7 +227,7 @@ class _Judge:
     ) -> dict[str, list[ServiceWriter]]:
         found: dict[str, list[ServiceWriter]] = {}
         for writer in writers.service_writers(services, swarm, self.locations.shared):
-            directory = self._directory_of(writer.mount)
+            directory = self.directory_of(writer.mount)
             if writers.is_data(directory):
                 found.setdefault(directory, []).append(writer)
         return found
@@ -219,10 +236,10 @@ class _Judge:
     def _stopping_tasks(self) -> dict[str, list[SwarmTask]]:
         found: dict[str, list[SwarmTask]] = {}
         for task, mount in stopping_writes(self.locations.swarm):
-            found.setdefault(self._directory_of(mount), []).append(task)
+            found.setdefault(self.directory_of(mount), []).append(task)
         return {directory: found[directory] for directory in filter(writers.is_data, found)}
 
-    def _directory_of(self, mount: Mount) -> str:
+    def directory_of(self, mount: Mount) -> str:
         return writers.directory_of(mount.source, mount.driver_options, self._devices)
 
     @cached_property

@@ -11,7 +11,7 @@ import re
 import shlex
 import threading
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
@@ -40,7 +40,7 @@ from nodeagent.laptop.deploy.translate.stack import translate
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import ABSENT, Entry
-from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, with_constraints
 from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.agent.operations.restore.moving_cluster import KEYS, NODES
@@ -99,6 +99,17 @@ def _update_service(cluster: Cluster, name: str, options: list[str]) -> None:
     if "--force" in options:
         spec["TaskTemplate"]["ForceUpdate"] = next(cluster.numbers)
     cluster.swarm.put(spec)
+
+
+def only_about(swarm: SwarmListing, names: Sequence[str]) -> SwarmListing:
+    """Leave out all tasks that a manager may leave out, if it is asked about these names."""
+    ids = {each.id for each in swarm.services if each.name in names or each.stack in names}
+    tasks = [
+        task
+        for task in swarm.tasks
+        if task.service_id in ids or task.template.labels.get(STACK_LABEL) in names
+    ]
+    return replace(swarm, tasks=tasks) if names else swarm
 
 
 class Witness:
@@ -238,14 +249,18 @@ class Operator:
             typed = [verb, directory, name, *words]
             self.arguments = make_parser(typed).parse_args(typed)
             self.witness.began(self)
-            swarm = SwarmListing.read(host)
             if verb == "deploy":
-                Deployment(self._deploy_request(), *own).run(swarm)
+                deployment = Deployment(self._deploy_request(), *own)
+                swarm, listed_at = target.read_swarm(deployment.request.stack.name)
+                if not deployment.report_if_up(swarm, listed_at):
+                    deployment.run(swarm)
             else:
+                swarm = only_about(SwarmListing.read(host), [name])
                 Deployment(self._rollback_request(swarm, own[1]), *own).run(swarm, self._confirm)
             self.witness.succeeded(self)
         elif verb == "undeploy":
-            Undeployment(name, "--volumes" in words, *own).run(self._confirm)
+            swarm = only_about(SwarmListing.read(host), [name])
+            Undeployment(name, "--volumes" in words, *own).run(swarm, self._confirm)
         elif verb == "move":
             Move(
                 cluster.server.spec, host, name, words[0], directory, self._say, self._confirm
@@ -345,9 +360,9 @@ class _Target:
         del is_patient
         return self.host.consul
 
-    def read_swarm(self):
+    def read_swarm(self, *about):
         self.witness.looked(self.operator)
-        answer = SwarmListing.read(self.host), self.host.clock.now()
+        answer = only_about(SwarmListing.read(self.host), about), self.host.clock.now()
         self.operator._may_be_suspended()
         return answer
 
@@ -409,19 +424,32 @@ class _Target:
     def read_log(self, _task_id):
         return ""
 
-    def run(self, script):
-        for command in script.split(" && "):
-            run_docker(self.cluster, command)
+    def label_nodes(self, updates):
+        engine = self.cluster.server.engine
+        for update in updates:
+            [node] = [each for each in engine.swarm_nodes() if each.id == update.node_id]
+            labels = {key: it for key, it in {**node.labels, **update.labels}.items() if it}
+            engine.swarm_set_node(node, node.availability, labels)
             self.changed()
         self.operator._may_be_suspended()
+        return SendResult(len(updates), "")
 
-    def run_docker(self, *words, node=None):
-        if node:
-            self.cluster.engines[node.name].remove_volume(words[-1])
-        elif words[:2] == ("network", "rm"):
-            del self.cluster.swarm.networks[words[-1]]
-        elif not self.cluster.swarm.releases.remove(words):
-            run_docker(self.cluster, shlex.join(["docker", *words]))
+    def remove(self, kind, names, node=None):
+        """A volume is a batch of its own, as if it took long."""
+        names = names[:1] if node else names
+        for name in names:
+            if node:
+                self.cluster.engines[node.name].remove_volume(name)
+            elif kind == "network":
+                del self.cluster.swarm.networks[name]
+            elif not self.cluster.swarm.releases.remove([name]):
+                run_docker(self.cluster, f"docker {kind} rm {name}")
+            self.changed()
+        self.operator._may_be_suspended()
+        return SendResult(len(names), "")
+
+    def scale_to_zero(self, service):
+        self.cluster.swarm.scale(service, 0)
         self.changed()
         self.operator._may_be_suspended()
 

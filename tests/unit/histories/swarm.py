@@ -135,8 +135,8 @@ class StoredReleases:
             self.entries[request.name] = {"ID": "id", "Version": {"Index": 1}, "Spec": request.body}
         return bool(own)
 
-    def remove(self, words) -> bool:
-        return bool([self.entries.pop(name) for name in words if ".release-" in name])
+    def remove(self, names) -> bool:
+        return bool([self.entries.pop(name) for name in names if ".release-" in name])
 
 
 @dataclass

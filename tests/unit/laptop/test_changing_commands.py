@@ -108,7 +108,7 @@ def with_a_stack(monkeypatch):
     """The Engine is a stand-in, which creates the service if its volume has a record."""
     laptop = a_cluster(monkeypatch)
     Path("stack.yaml").write_text(STACK)
-    read, change, labels = laptop.shell._read, laptop.shell._change, []
+    read, labelled = laptop.shell._read, list[str]()
     releases, network = StoredReleases(), {"Id": "1", "Name": "site_default", "Scope": "swarm"}
     network["Driver"] = "overlay"
 
@@ -127,21 +127,22 @@ def with_a_stack(monkeypatch):
             return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
         return read(node, script, arguments)
 
-    def change_more(node, script, arguments, stdin):
-        labels.append(script)
-        return 0 if "--label-add" in script else change(node, script, arguments, stdin)
+    def label_nodes(_target, updates):
+        laptop.shell.before_change(laptop["alder"], "labels")
+        labelled.extend(each.node_id for each in updates)
+        return target.SendResult(len(updates), "")
 
     def send(_target, objects, services):
         laptop.shell.before_change(laptop["alder"], "send")
         releases.store(objects)
         if services:
             template = {**services[0].spec["TaskTemplate"], "Placement": {}}
-            node = labels[-1].split()[-1] if labels else "daisy"
+            node = labelled[-1] if labelled else "daisy"
             laptop.model.services[:] = [Service("site_db", node, stack="site", template=template)]
         return target.SendResult(len(objects) + len(services), "")
 
     monkeypatch.setattr(laptop.shell, "_read", read_more)
-    monkeypatch.setattr(laptop.shell, "_change", change_more)
+    monkeypatch.setattr(target.DeployTarget, "label_nodes", label_nodes)
     monkeypatch.setattr(target.DeployTarget, "send", send)
     vars(laptop)["releases"] = releases
     return laptop
@@ -155,13 +156,14 @@ def with_releases(monkeypatch):
     laptop.releases.store(History("site", []).additions([(each, "up") for each in stored]))
     laptop.model.services[:] = [Service("site_db", "cedar", has_data=False, stack="site")]
 
-    def run_docker(_target, *words, node=None):
-        laptop.shell.before_change(laptop["alder"], "docker")
-        if not laptop.releases.remove(words):
-            assert (words[:2], node) == (("service", "rm"), None)
+    def remove(_target, kind, names, node=None):
+        laptop.shell.before_change(laptop["alder"], "remove")
+        if not laptop.releases.remove(names):
+            assert (kind, node) == ("service", None)
             laptop.model.services.clear()
+        return target.SendResult(len(names), "")
 
-    monkeypatch.setattr(target.DeployTarget, "run_docker", run_docker)
+    monkeypatch.setattr(target.DeployTarget, "remove", remove)
     return laptop
 
 

@@ -237,6 +237,11 @@ def test_a_leader_whose_clock_is_ahead_does_not_prolong_the_wait() -> None:
     assert wait([task(since=0)], NOW - 3600) == ([], service_state.STABLE_S)
 
 
+def test_the_wait_ends_when_the_task_is_old_enough_and_not_at_the_next_interval() -> None:
+    left, waited_s = wait([task(since=0)], NOW + 0.75)
+    assert (left, round(waited_s, 2)) == ([], service_state.STABLE_S - 0.75)
+
+
 def test_another_timestamp_in_the_future_does_not_shorten_the_wait() -> None:
     other = task(since=FUTURE, ServiceID="other")
     assert wait([task(since=0), other], NOW) == ([], service_state.STABLE_S)

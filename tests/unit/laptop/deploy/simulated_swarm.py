@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import itertools
-import shlex
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -35,7 +34,7 @@ from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import classify_source, real_mounts
 from tests.unit.fakes import FakeClock
-from tests.unit.histories.operators import Directory
+from tests.unit.histories.operators import Directory, only_about
 from tests.unit.histories.swarm import StoredReleases
 from tests.unit.laptop.cluster_model import ConsulStore
 from tests.unit.laptop.deploy.stacks import stack_of
@@ -85,10 +84,14 @@ class SimulatedSwarm:
         )
 
     def plan(self, text, **options):
-        return self.deployment(text, **options).plan(self.listing)
+        deployment = self.deployment(text, **options)
+        return deployment.plan(only_about(self.listing, [deployment.request.stack.name]))
 
     def deploy(self, text, **options) -> list[list[str]]:
-        self.deployment(text, **options).run(self.listing)
+        deployment = self.deployment(text, **options)
+        swarm = only_about(self.listing, [deployment.request.stack.name])
+        if not deployment.report_if_up(swarm, self.clock.now()):
+            deployment.run(swarm)
         return self.changes
 
     @property
@@ -117,8 +120,8 @@ class SimulatedSwarm:
         consul.create_session, consul.renew_session = lambda *_: "s", lambda _: self.has_lock
         return consul
 
-    def read_swarm(self):
-        listing = self.listing
+    def read_swarm(self, *about):
+        listing = only_about(self.listing, about)
         for task in self.tasks:
             if task["Status"]["State"] == "starting":
                 self._advance(task)
@@ -199,15 +202,12 @@ class SimulatedSwarm:
             disk[name], disk[volume.volume] = disk[volume.volume], set()
         self.held = [each for each in self.held if each[1].volume != volume.volume]
 
-    def run(self, script):
-        for command in script.split(" && "):
-            *options, name = shlex.split(command)[3:]
-            labels = dict(self.nodes[name].labels)
-            for option, label in zip(options[::2], options[1::2], strict=True):
-                key = label.removesuffix("=true")
-                labels.pop(key, None)
-                labels.update({key: "true"} if option == "--label-add" else {})
-            self.nodes[name] = replace(self.nodes[name], labels=labels)
+    def label_nodes(self, updates):
+        for update in updates:
+            node = self.nodes[update.node_id]
+            labels = {key: it for key, it in {**node.labels, **update.labels}.items() if it}
+            self.nodes[node.id] = replace(node, labels=labels)
+        return SendResult(len(updates), "")
 
     def read_releases(self, stack):
         return self.releases.of(stack)
@@ -215,17 +215,18 @@ class SimulatedSwarm:
     def read_log(self, task_id):
         return f"2030-01-01T00:00:00.5Z the log of {task_id}\n"
 
-    def run_docker(self, *words):
-        if self.releases.remove(words):
-            return
-        self.changes.append([" ".join(words)])
-        for name in words[2:] if words[:2] == ("service", "rm") else ():
+    def remove(self, kind, names, _node=None):
+        if not self.releases.remove(names):
+            self.changes.append([f"{kind} rm {' '.join(names)}"])
+        for name in names if kind == "service" else ():
             del self.services[name]
             self._remove_tasks(name)
-        if words[:2] == ("service", "scale"):
-            name = words[-1].removesuffix("=0")
-            self.services[name]["Spec"] |= {"Mode": {"Replicated": {"Replicas": 0}}}
-            self._remove_tasks(name)
+        return SendResult(len(names), "")
+
+    def scale_to_zero(self, name):
+        self.changes.append([f"service scale --detach {name}=0"])
+        self.services[name]["Spec"] |= {"Mode": {"Replicated": {"Replicas": 0}}}
+        self._remove_tasks(name)
 
     def send(self, objects, services):
         if self.releases.store(objects):

@@ -100,7 +100,8 @@ def test_a_command_that_has_lost_its_lock_changes_nothing_more(monkeypatch):
     monkeypatch.setattr(swarm, "read_engine", suspend)
     for edited in ("services: {a: {image: 'a:2'}}", text):
         swarm.has_lock = True
-        assert "has lost its lock" in failure(swarm, edited, prune=True)[0]
+        with pytest.raises(RefusedError, match="has lost its lock"):
+            swarm.deployment(edited, prune=True).run(swarm.listing)
         assert (swarm.changes, len(swarm.releases.entries)) == ([], releases)
 
 

@@ -11,6 +11,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy import rollback
 from nodeagent.laptop.deploy.deploy import Deployment
 from nodeagent.laptop.deploy.images import ImageContents
+from nodeagent.laptop.deploy.target import LabelUpdate
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.volumes.mounts import volume_name
 from tests.unit.branches import Killed
@@ -58,7 +59,9 @@ def refusal(swarm, text, **options):
 
 def follow_label_commands(swarm, said):
     for command in re.findall(r"^  nodeagent ssh demo -- (docker node .*)", said, re.MULTILINE):
-        swarm.run(command)
+        *options, node = shlex.split(command)[3:]
+        assert set(options[::2]) == {"--label-add"}
+        swarm.label_nodes([LabelUpdate(node, dict(each.split("=") for each in options[1::2]))])
 
 
 def roll_back(swarm, **options):
@@ -162,7 +165,7 @@ def test_each_node_of_a_global_service_keeps_its_own_data(swarm):
     assert [swarm.disks[node][NAMED] for node in swarm.nodes] == [{"0"}, {"1"}, {"2"}]
 
 
-@pytest.mark.parametrize("step", ["run", "hold_volume", "run_docker", "carry_volume"])
+@pytest.mark.parametrize("step", ["label_nodes", "hold_volume", "scale_to_zero", "carry_volume"])
 def test_a_deployment_that_is_killed_while_it_carries_is_continued(swarm, monkeypatch, step):
     swarm.put_with_dockers_client(file(db()))
     write(swarm)
@@ -276,7 +279,7 @@ def test_a_directory_that_has_disappeared_is_not_created_again(swarm):
 
 def test_the_record_of_a_removed_stack_does_not_hide_files_on_another_node(swarm):
     swarm.deploy(file(db(BIND)))
-    swarm.run_docker("service", "rm", "shop_db")
+    swarm.remove("service", ["shop_db"])
     swarm.disks["cedar"]["/srv/db"] = {"copied"}
     swarm.deploy(file(db(BIND)))
     assert swarm.files_of("shop_db", DATA) == [{"copied"}]

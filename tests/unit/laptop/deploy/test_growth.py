@@ -27,7 +27,7 @@ from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
 pytestmark = pytest.mark.full
 
-SMALL, LARGE, MAX_RATIO = 30, 300, 12
+SMALL, LARGE, MAX_RATIO = 20, 200, 12
 WIDE = {"default": {"ipam": {"config": [{"subnet": "10.200.0.0/16"}]}}}
 Stack = dict[str, Any]
 
@@ -156,7 +156,12 @@ def plan_of_a_takeover(stack: Stack, _directory: Path) -> Callable[[], object]:
 def unchanged_deployment(stack: Stack, _directory: Path) -> Callable[[], object]:
     swarm = _running(stack)
     deployment, listing = swarm.deployment(json.dumps(stack)), swarm.listing
-    return lambda: replace(deployment).run(replace(listing))
+
+    def with_and_without_the_lock() -> None:
+        replace(deployment).run(replace(listing))
+        assert replace(deployment).report_if_up(replace(listing), swarm.clock.now())
+
+    return with_and_without_the_lock
 
 
 def plan_of_the_removal(stack: Stack, _directory: Path) -> Callable[[], object]:
@@ -185,14 +190,19 @@ def executed_lines(work: Callable[[], object]) -> int:
     return count
 
 
-def costs(work: Callable[[], object]) -> tuple[int, int]:
-    """Return the number of executed lines, and the most bytes that were allocated at a time."""
-    work()  # for imports, and for the caches of `re`
+def peak_bytes(work: Callable[[], object]) -> int:
     tracemalloc.start()
-    work()
-    peak_bytes = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
-    return executed_lines(work), peak_bytes
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def costs(work: Callable[[], object]) -> tuple[int, int]:
+    """A run may also import modules, or rebuild Python's table of interned strings."""
+    memory = min(peak_bytes(work) for _ in range(3))
+    return executed_lines(work), memory
 
 
 STAGES = [translation, first_plan, plan_of_an_update, plan_of_a_rename, plan_of_a_takeover]

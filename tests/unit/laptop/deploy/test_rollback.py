@@ -174,7 +174,7 @@ def test_a_rollback_does_not_run_a_finished_service_even_if_it_was_removed(shop)
 def test_five_releases_are_kept_with_their_secrets_and_always_the_last_good_one(shop):
     shop.release(*range(1, 7))
     removed = [change for [change, *_] in shop.changes if change.startswith("secret rm")]
-    assert removed == [f"secret rm -- {shop.files['secret'][0]['Spec']['Name']}"]
+    assert removed == [f"secret rm {shop.files['secret'][0]['Spec']['Name']}"]
     shop.release(*(f"broken{number}" for number in range(6)))
     assert [each.number for each in shop.history.releases] == [6, 8, 9, 10, 11, 12]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.laptop.deploy.target import NodeListings, SendResult
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.machine.swarm.services import STACK_LABEL
 from tests.unit.histories.operators import Directory
@@ -71,9 +72,9 @@ class Cluster(SimulatedSwarm):
         container = {"Names": ["/tool"], "State": "exited", "Mounts": mounts}
         return {NODE.name: NodeListings("", tuple(self.volumes), (container,), (), {}, {})}
 
-    def run_docker(self, *words, node=None):
-        self.volumes = [each for each in self.volumes if not node or each["Name"] != words[-1]]
-        super().run_docker(*words)
+    def remove(self, kind, names, node=None):
+        self.volumes = [each for each in self.volumes if not node or each["Name"] not in names]
+        return super().remove(kind, names)
 
     def back_up(self):
         def listing(number):
@@ -93,7 +94,7 @@ class Cluster(SimulatedSwarm):
         this: Any = self
         self.changes, self.said = [], []
         own = (directory(Path("demo"), Mock()), self.clock, self.said.append)
-        Undeployment("shop", with_volumes, this, *own).run(self.said.append)
+        Undeployment("shop", with_volumes, this, *own).run(self.listing, self.said.append)
         return [change for [change] in self.changes]
 
 
@@ -101,7 +102,7 @@ def test_only_the_stacks_own_unused_volumes_are_removed_and_after_a_backup():
     cluster = Cluster()
     assert cluster.undeploy() == [
         *("backup", "service rm shop_db", "backup"),
-        *(f"volume rm -- shop_{name}" for name in ("data", "from_compose", "old", "scratch")),
+        "volume rm shop_data shop_from_compose shop_old shop_scratch",
     ]
     assert [line for line in cluster.said if "stays" in line or "Warning" in line] == [
         "network shop_default: stays, because blog_web uses it",
@@ -139,6 +140,36 @@ def test_a_failed_backup_keeps_all_volumes_and_the_next_run_knows_the_same_ones(
         cluster.undeploy()
     assert len(cluster.volumes) == 9
     cluster.failing = ""
-    assert [each.split()[-1] for each in cluster.undeploy()] == [
-        *("backup", "shop_data", "shop_from_compose", "shop_old", "shop_scratch")
+    assert cluster.undeploy() == [
+        *("backup", "volume rm shop_data shop_from_compose shop_old shop_scratch")
     ]
+
+
+def test_the_lock_is_confirmed_before_each_batch_of_volumes(monkeypatch):
+    cluster = Cluster()
+    remove = cluster.remove
+
+    def remove_one_and_lose_the_lock(kind, names, node):
+        cluster.has_lock = kind != "volume"
+        return remove(kind, names[:1], node)
+
+    monkeypatch.setattr(cluster, "remove", remove_one_and_lose_the_lock)
+    with pytest.raises(RefusedError, match="has lost its lock"):
+        cluster.undeploy()
+    assert cluster.changes[-2:] == [["backup"], ["volume rm shop_data"]]
+
+
+def test_a_volume_that_stays_in_use_is_named_and_the_earlier_ones_are_removed_once(monkeypatch):
+    cluster = Cluster()
+    remove = cluster.remove
+
+    def stop_at_old(kind, names, node):
+        free = list(takewhile("shop_old".__ne__, names))
+        if free:
+            remove(kind, free, node)
+        return SendResult(len(free), "it is in use" * (free != names))
+
+    monkeypatch.setattr(cluster, "remove", stop_at_old)
+    with pytest.raises(RefusedError, match="shop_old on alder could not be removed: it is in use"):
+        cluster.undeploy()
+    assert cluster.changes[-2:] == [["backup"], ["volume rm shop_data shop_from_compose"]]

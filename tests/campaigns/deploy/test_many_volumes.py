@@ -1,0 +1,51 @@
+"""A stack with 500 new volumes. Its services have no replicas, so that two processors suffice."""
+
+from __future__ import annotations
+
+import json
+import time
+
+from tests.lab.clusters import cluster
+
+COUNT = 500
+DEPLOY = "nodeagent deploy demo many.yaml --name many"
+#: Kills the deployment when some of its services exist.
+KILLED = f"""{DEPLOY} >/dev/null & deployment=$!
+until nodeagent ssh demo -- docker service ls -q | grep -q .; do kill -0 $deployment || exit; done
+kill -KILL $deployment"""
+
+
+def test_each_node_is_updated_once_and_a_retry_continues(owner):
+    server, since = owner["server1"], int(time.time())
+    service = {"image": cluster.BOX_IMAGE, "deploy": {"replicas": 0, "endpoint_mode": "dnsrr"}}
+    services = {f"s{n}": {**service, "volumes": [f"v{n}:/data"]} for n in range(COUNT)}
+    stack = {"services": services, "volumes": {f"v{n}": {} for n in range(COUNT)}}
+    (owner.laptop.home / "many.yaml").write_text(json.dumps(stack))
+
+    def labels():
+        nodes = json.loads(server.sh("docker node inspect $(docker node ls -q)"))
+        return {
+            each["ID"]: [it for it in each["Spec"]["Labels"] if "many_" in it] for each in nodes
+        }
+
+    # The Engine keeps only its last 256 events, so they are followed from the start.
+    events = f"docker events --since {since} -f type=node -f event=update"
+    server.sh(f"systemd-run --unit node-events sh -c '{events} >/tmp/node-events'")
+    owner.laptop.must(KILLED)
+    recorded = labels()
+    assert [len(each) for each in recorded.values()] == [COUNT // 4] * 4
+    assert server.sh("systemctl stop node-events; cat /tmp/node-events").count("node update") == 4
+
+    began = time.monotonic()
+    said = owner.laptop.must(DEPLOY)
+    print(f"the retry: {said.count(': unchanged')} unchanged, {time.monotonic() - began:.1f} s")
+    assert ": unchanged" in said
+    assert "Stack many is up." in said
+    assert labels() == recorded
+    assert len(server.sh("docker service ls -q").split()) == COUNT
+
+    began = time.monotonic()
+    assert owner.laptop.must(DEPLOY).count(": unchanged") == COUNT
+    print(f"unchanged: {time.monotonic() - began:.1f} s")
+    owner.laptop.must("nodeagent undeploy demo many --yes")
+    assert server.sh("docker service ls -q") == ""
