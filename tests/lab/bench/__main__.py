@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.lab.bench import agent_load, measurements, owner_waits, thousand_workers
+from tests.lab.bench import agent_load, daily, measurements, owner_waits, thousand_workers
 from tests.lab.bench.measurements import Table
 from tests.lab.clusters import cluster
 from tests.lab.rig.fixtures import TESTS
@@ -29,16 +29,33 @@ class Options:
     """See `main`."""
 
     parts: list[str]
-    rounds: int
+    rounds: int | None
     delay_ms: list[int]
     rest_s: float
     workers: list[int]
+    rows: list[str]
+    sizes: list[str]
+    services: int
+    limit_s: float
+
+
+def measure_daily(lab: Lab, options: Options) -> Iterator[Table]:
+    selection = daily.Selection(
+        rows=options.rows,
+        sizes=options.sizes,
+        delay_ms=options.delay_ms,
+        rounds=options.rounds,
+        services=options.services,
+        deadline=time.monotonic() + options.limit_s,
+    )
+    return daily.measure(lab, selection)
 
 
 def measure_waits(lab: Lab, options: Options) -> Iterator[Table]:
+    rounds = 1 if options.rounds is None else options.rounds
     with owner_waits.prepared(lab) as made:
         for delay_ms in options.delay_ms:
-            yield from owner_waits.measure(lab, made, delay_ms, options.rounds)
+            yield from owner_waits.measure(lab, made, delay_ms, rounds)
 
 
 def measure_memory(lab: Lab, _: Options) -> Iterator[Table]:
@@ -91,6 +108,7 @@ def measure_thousand(lab: Lab, options: Options) -> Iterator[Table]:
 
 #: Each yields a table whenever it has more values, so that a run that is cut short has saved some.
 PARTS: Mapping[str, Callable[[Lab, Options], Iterator[Table]]] = {
+    "daily": measure_daily,
     "waits": measure_waits,
     "memory": measure_memory,
     "rest": measure_rest,
@@ -137,10 +155,14 @@ def measure(lab: Lab, options: Options) -> list[Table]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--rounds", type=int, default=1, help="of waits; 0 only builds")
+    parser.add_argument("--rounds", type=int, help="of daily and waits; in waits, 0 only builds")
     parser.add_argument(
-        "--delay-ms", type=int, nargs="+", default=[0, 50], help="round trips of links, in waits"
+        "--delay-ms", type=int, nargs="+", default=[0, 50], help="round trips of links"
     )
+    for option, choices in (("--rows", daily.ROW_KEYS), ("--sizes", daily.SIZES)):
+        parser.add_argument(option, nargs="+", choices=choices, default=choices, help="of daily")
+    parser.add_argument("--services", type=int, default=200, help="of daily's large cluster")
+    parser.add_argument("--limit-s", type=float, default=810, help="after which daily stops")
     parser.add_argument("--rest-s", type=float, default=120, help="how long to look at rest")
     parser.add_argument(
         "--workers", type=int, nargs="+", default=[10, 100, 1000], help="in the part thousand"

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
-from tests.lab.bench import targets
 from tests.lab.clusters import cluster
 from tests.lab.rig import host
 
@@ -15,29 +14,68 @@ RESULTS = cluster.PROJECT / "docs/bench.json"
 DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
 #: From this heading on, the page has figures that tests print, which are copied there by hand.
 CAMPAIGNS_HEADING = "## Measured by campaigns"
-WAITS = "Command run times"  # how the titles of the first tables begin
+#: How the titles of the first tables begin.
+DAILY, WAITS = "Daily commands", "Bootstrap and push"
+OVER = " ÷ "  # in the title of a column with ratios
 
 INTRODUCTION = """# Benchmarks
 
 All machines in these measurements are containers that share the processors of one computer, so \
-the times on your machines will differ. Each cell shows the median, with the lowest and highest \
-values in brackets. `make bench` generates this page, and [a JSON file with every \
-value](bench.json).
+the times on your machines will differ. A network delay applies only between the machines and the \
+computer that runs the commands. Each cell shows the median, with the lowest and highest values in \
+brackets. `make bench` generates this page, and [a JSON file with every value](bench.json).
 
 ```console
-sudo make bench                                # everything, in about 40 minutes
-sudo make bench PARTS=waits DELAY=50 ROUNDS=3  # one table; other parts: memory, rest, thousand
+sudo make bench                                # everything, in about 50 minutes
+sudo make bench PARTS=daily                    # one part; others: waits, memory, rest, thousand
+sudo make bench PARTS=daily ROWS="ps logs" SIZES=small DELAY=50 ROUNDS=9
 ```
-
-In the first two sections, four machines without Docker become three managers and a worker, using \
-packages from a local mirror. nodeagent is compared with a script that runs `ssh` in parallel, and \
-with an Ansible playbook of eight tasks. Both of these create a bare Swarm, without Consul, a \
-firewall or backups.
-
-The network delay applies only between the machines and the computer that runs the commands. One \
-server already has Consul's image. No services are running, and each short command is run five \
-times. Processor time is the total for that computer and all machines.
 """
+#: The text above the tables whose titles begin with the key.
+METHODS = {
+    DAILY: """\
+The programs take turns, and a time counts only if the command had its effect. Commands that \
+change nothing are repeated for 7 s, at most five times. The others run once.
+
+| column | what is timed |
+|---|---|
+| Docker | Docker's client 29 and Compose 5 with `-H ssh://…`, and with ssh's default settings |
+| 0.6.0 | that release, on a cluster of its own whose nodes also run 0.6.0 |
+| first | nodeagent, when it has no open SSH connection |
+| next | nodeagent, directly after another of its commands |
+
+Both releases are installed as by pipx. These are Docker's commands:
+
+| nodeagent | Docker |
+|---|---|
+| `deploy`, `rollback` | `compose up --wait`, on one machine |
+| `undeploy` | `compose down` |
+| `ps` | `service ls`, or `service ps` for one service |
+| `status` | `node ls` |
+| `logs` | `service logs --timestamps` |
+| `exec` | `service ps`, then `ssh NODE docker exec` |
+| `tunnel` | `service ps`, then `ssh -L` to a published port |
+
+The small cluster has three servers and a worker. Its stack has eight services, whose health \
+checks pass after a second, and two more services write the logs. `deploy` watches new tasks for \
+ten seconds before it [calls them up](service-failures.md#when-a-service-is-up), which Compose \
+does not do, so those rows are repeated without that time.
+
+The large cluster has the same machines, which cannot run thousands of containers. Each service of \
+its stack has a volume and no replicas. The tasks belong to further services, and are all pending, \
+so `diagnose` reports a fault. Three tenths of them belong to one service with 100 variables. The \
+column `tenth` is for a tenth of the services, volumes, tasks and log lines. The nodes' processor \
+time includes their background work.
+""",
+    WAITS: """\
+Four machines without Docker become three managers and a worker, using packages from a local \
+mirror. nodeagent is compared with a script that runs `ssh` in parallel, and with an Ansible \
+playbook of eight tasks. Both of these create a bare Swarm, without Consul, a firewall or backups.
+
+One server already has Consul's image, and no services are running. Processor time is the total \
+for all machines and the computer that runs the commands.
+""",
+}
 
 
 @dataclass
@@ -56,18 +94,32 @@ class Table:
         cell_values += [round(value, 3) for value in values]
         print(f"  {row}, {column}: {', '.join(f'{value:.4g}' for value in values)}", flush=True)
 
+    def add_ratios(self, row: str, pairs: Iterable[tuple[str, str]]) -> None:
+        """Divide the medians of each pair of columns in which the row has values."""
+        cells = self.rows[row]
+        for column, other in pairs:
+            if cells.get(column) and any(cells.get(other, ())):
+                ratio = statistics.median(cells[column]) / statistics.median(cells[other])
+                cells[f"{column}{OVER}{other}"] = [round(ratio, 2)]
+
+
+def link_name(round_trip_ms: int) -> str:
+    return f"with {round_trip_ms} ms of delay" if round_trip_ms else "without delay"
+
 
 def load() -> list[Table]:
     return [Table(**fields) for fields in json.loads(RESULTS.read_text("utf-8"))]
 
 
 def with_table(tables: Sequence[Table], table: Table) -> list[Table]:
-    """Return the tables with this one in place of its earlier self, and the waits first.
+    """Return the tables with this one in place of its earlier self, in the order of METHODS.
 
     No value of the earlier table stays, since times of two runs cannot be compared.
     """
     by_title = {each.title: each for each in (*tables, table)}
-    return sorted(by_title.values(), key=lambda each: not each.title.startswith(WAITS))
+    return sorted(
+        by_title.values(), key=lambda each: [not each.title.startswith(key) for key in METHODS]
+    )
 
 
 def save(tables: Sequence[Table]) -> None:
@@ -80,19 +132,24 @@ def save(tables: Sequence[Table]) -> None:
 def page(tables: Sequence[Table]) -> str:
     """The text of docs/benchmarks.md with these tables."""
     _, heading, figures = DOCUMENT.read_text("utf-8").partition(CAMPAIGNS_HEADING)
-    return "\n".join([INTRODUCTION, *map(section, tables), heading + figures])
+    parts = [INTRODUCTION]
+    for title, method in METHODS.items():
+        parts.append(f"## {title}\n\n{method}")
+        parts += [section(table, "###") for table in tables if table.title.startswith(title)]
+    parts += [section(table) for table in tables if not table.title.startswith(tuple(METHODS))]
+    return "\n".join([*parts, heading + figures])
 
 
-def section(table: Table) -> str:
-    """A table in Markdown, with its heading and the targets that concern it."""
+def section(table: Table, level: str = "##") -> str:
+    """A table in Markdown, with its heading."""
     rows = {name: row for name, row in table.rows.items() if row}
-    columns = list(dict.fromkeys(column for row in rows.values() for column in row))
-    lines = [f"## {table.title}", "", f"{table.about} {table.conditions}", ""]
+    titles = dict.fromkeys(column for row in rows.values() for column in row)
+    columns = [title for title in titles if any(row.get(title) for row in rows.values())]
+    columns.sort(key=lambda title: OVER in title)
+    lines = [f"{level} {table.title}", "", f"{table.about} {table.conditions}", ""]
     lines += [f"| | {' | '.join(columns)} |", "|---|" + "--:|" * len(columns)]
     for name, row in rows.items():
         lines.append(f"| {name} | {' | '.join(_cell(row, column) for column in columns)} |")
-    if target_lines := targets.markdown_lines(rows):
-        lines += ["", *target_lines]
     for failure in table.failures:
         lines += ["", f"A turn failed. {failure}"]
     return "\n".join(lines) + "\n"

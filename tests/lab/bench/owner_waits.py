@@ -24,8 +24,8 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab.bench import bare_swarm, targets
-from tests.lab.bench.measurements import WAITS, Table
+from tests.lab.bench import bare_swarm
+from tests.lab.bench.measurements import WAITS, Table, link_name
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import images
@@ -35,19 +35,20 @@ from tests.lab.standins import debian_archive, delayed_link
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
-REPEATS = 5  # of a short command
-NODE_LS = f"ssh root@{bare_swarm.FIRST_MANAGER} docker node ls"
+SCRIPT, ANSIBLE, THIS_TREE = COLUMNS = ("script", "Ansible", "nodeagent")
+BOOTSTRAP = "`bootstrap`"
+BEFORE_APT = "`bootstrap`: until apt has begun on all machines"
+AFTER_APT = "`bootstrap`: after apt has ended on all"
+PUSH_WITH_RESTART = "`push` that restarts Docker"
+PUSH_WITHOUT_RESTART = "`push` without a restart"
+ROUND_TRIP = "a round trip to a machine, in ms"
+ROWS = (BOOTSTRAP, BEFORE_APT, AFTER_APT, PUSH_WITH_RESTART, PUSH_WITHOUT_RESTART, ROUND_TRIP)
+RATIOS = ((THIS_TREE, SCRIPT), (THIS_TREE, ANSIBLE))
 PUSH = "nodeagent push demo"
-SHORT_COMMANDS = {
-    targets.ONE_SSH: NODE_LS,
-    targets.STATUS: "nodeagent status demo",
-    targets.DIAGNOSE: "nodeagent diagnose demo",
-    targets.IDLE_PUSH: PUSH,
-}
 #: Prints the milliseconds in which a machine refuses a connection to a closed port, five times.
 TIME_ROUND_TRIPS = f"""python3 -c '
 import socket, time
-for _ in range({REPEATS}):
+for _ in range(5):
     began = time.monotonic()
     socket.socket().connect_ex(("{bare_swarm.FIRST_MANAGER}", 9))
     print(1000 * (time.monotonic() - began))
@@ -101,14 +102,15 @@ def measure(lab: Lab, made: Prepared, round_trip_ms: int, rounds: int) -> Iterat
 
     A turn that fails is noted in the table, and the next one follows.
     """
-    link = f"with {round_trip_ms} ms of delay" if round_trip_ms else "without delay"
-    table = Table(f"{WAITS}, on a link {link}", "In seconds.")
-    table.rows = {row: {} for row in targets.ROWS}
+    table = Table(f"{WAITS}, {link_name(round_trip_ms)}", "In seconds.")
+    table.rows = {row: {} for row in ROWS}
     with delayed_link.laptop_network(lab, round_trip_ms) as network:
-        for _, column in itertools.product(range(rounds), targets.COLUMNS):
+        for _, column in itertools.product(range(rounds), COLUMNS):
             try:
                 for row, value in _turn(lab, made, network, column, round_trip_ms):
                     table.add(row, column, value)
+                    if row == BOOTSTRAP:
+                        table.add_ratios(row, RATIOS)
                     yield table
             except LabError as error:
                 print(error, file=sys.stderr)
@@ -125,10 +127,10 @@ def _turn(lab: Lab, made: Prepared, network: Path, column: str, round_trip_ms: i
         (home / "bin/python3").symlink_to(Path(sys.executable).resolve())
         laptop = Laptop(lab, home, made.environment, network=network)
         with _booted(lab, made.layer, key) as machines:
-            yield targets.ROUND_TRIP, _round_trip_ms(laptop, round_trip_ms)
-            if column == targets.SCRIPT:
+            yield ROUND_TRIP, _round_trip_ms(laptop, round_trip_ms)
+            if column == SCRIPT:
                 yield from _bootstrap(laptop, machines, bare_swarm.SCRIPT)
-            elif column == targets.ANSIBLE:
+            elif column == ANSIBLE:
                 yield from _by_ansible(laptop, machines, made.ansible_python)
             else:
                 yield from _by_nodeagent(laptop, machines, made.program)
@@ -174,8 +176,6 @@ def _by_nodeagent(laptop: Laptop, machines: list[Machine], program: Path) -> Mea
     _add_settings(laptop, {"consul": _place_consul_image(machines[0])})
     laptop.must("nodeagent --version")
     yield from _bootstrap(laptop, machines, "nodeagent bootstrap demo machines.txt")
-    for _, (row, command) in itertools.product(range(REPEATS), SHORT_COMMANDS.items()):
-        yield from _timed(laptop, command, may_warn=row == targets.DIAGNOSE).rows(row)
     yield from _pushes(laptop, machines)
 
 
@@ -188,7 +188,7 @@ def _pushes(laptop: Laptop, machines: list[Machine]) -> Measured:
         _require(engine_pid(machine) == engine, f"Docker has restarted on {machine.name}")
         if machine.name.startswith("server"):
             _require("15m" in machine.read(str(paths.SPEC)), f"{machine.name} has its old spec")
-    yield from timing.rows(targets.PUSH_WITHOUT_RESTART)
+    yield from timing.rows(PUSH_WITHOUT_RESTART)
 
     _add_settings(laptop, {"engine": {"log": {"max_file": 4}}})
     timing = _timed(laptop, PUSH)
@@ -197,7 +197,7 @@ def _pushes(laptop: Laptop, machines: list[Machine]) -> Measured:
         _require(options["log-opts"]["max-file"] == "4", f"{machine.name} lacks the option")
         _require(engine_pid(machine) != engine, f"Docker has not restarted on {machine.name}")
     _wait_swarm(machines[0])
-    yield from timing.rows(targets.PUSH_WITH_RESTART)
+    yield from timing.rows(PUSH_WITH_RESTART)
 
 
 def _place_consul_image(server: Machine) -> dict[str, str]:
@@ -219,11 +219,11 @@ def _bootstrap(laptop: Laptop, machines: list[Machine], command: str) -> Measure
     began = time.time()
     timing = _timed(laptop, command)
     _wait_swarm(machines[0])
-    yield from timing.rows(targets.BOOTSTRAP)
+    yield from timing.rows(BOOTSTRAP)
     apt_began = max(float(machine.read(APT_BEGAN).split()[0]) for machine in machines)
     apt_ended = max(float(machine.read(APT_ENDED).split()[-1]) for machine in machines)
-    yield targets.BEFORE_APT, apt_began - began
-    yield targets.AFTER_APT, began + timing.clock_s - apt_ended
+    yield BEFORE_APT, apt_began - began
+    yield AFTER_APT, began + timing.clock_s - apt_ended
 
 
 def _wait_swarm(manager: Machine) -> None:
@@ -245,17 +245,12 @@ def _wait_swarm(manager: Machine) -> None:
     print(f"four nodes are ready {time.monotonic() - began:.1f} s after that command")
 
 
-def _timed(laptop: Laptop, command: str, *, may_warn: bool = False) -> Timing:
-    """Return how long a command takes. With `may_warn`, the exit code for warnings is no failure.
-
-    `diagnose` warns of slow Consul servers when the box's processors are busy.
-    """
+def _timed(laptop: Laptop, command: str) -> Timing:
     began, busy_s = time.monotonic(), _busy_s()
     said = laptop.type(command)
     timing = Timing(time.monotonic() - began, _busy_s() - busy_s)
     code = int(said.rpartition("exit ")[2])
-    has_succeeded = code == Exit.OK or (may_warn and code == Exit.WARNINGS)
-    _require(has_succeeded, f"`{command.splitlines()[0]}` has ended with exit code {code}")
+    _require(code == Exit.OK, f"`{command.splitlines()[0]}` has ended with exit code {code}")
     return timing
 
 

@@ -77,18 +77,38 @@ def of(commit: str, version: str = "") -> Path:
     return images.stored(kind, [commit, version, platform.machine()], build, ".pyz")
 
 
-def install_wheel(directory: Path) -> Path:
-    """Install this tree's wheel in a new virtual environment, and return its command `nodeagent`.
+def wheel_of(commit: str) -> Path:
+    """The wheel of a commit, for `install_wheel`."""
 
-    The environment starts without pip, as those of pipx and uv do.
+    def build(part: Path) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            run("sh", "-c", f'git archive {commit} | tar -x -C "$0"', scratch, cwd=cluster.PROJECT)
+            pip = (sys.executable, "-m", "pip", "wheel", "--no-deps", f"--wheel-dir={part}")
+            run(*pip, scratch, timeout_s=600)
+
+    (wheel,) = images.stored(f"wheel-{commit[:7]}", commit, build).glob("*.whl")
+    return wheel
+
+
+def install_wheel(directory: Path, wheel: Path | None = None, *, compiles: bool = False) -> Path:
+    """Install a wheel in a new virtual environment, and return its command `nodeagent`.
+
+    The default is this tree's wheel. The environment starts without pip, as those of pipx and uv
+    do. pipx also `compiles` the modules.
     """
-    (wheel,) = cluster.release().parent.glob("nodeagent-*.whl")
+    if wheel is None:
+        (wheel,) = cluster.release().parent.glob("nodeagent-*.whl")
     run(sys.executable, "-m", "venv", "--clear", "--without-pip", directory)
     pip = [sys.executable, "-m", "pip", f"--python={directory}/bin/python"]
-    options = ["--quiet", "--disable-pip-version-check", "--no-compile"]
+    options = [
+        "--quiet",
+        "--disable-pip-version-check",
+        "--compile" if compiles else "--no-compile",
+    ]
     options += [f"--find-links={each}" for each in DOWNLOADED_WHEELS.iterdir()]
     shiv = f"shiv=={importlib.metadata.version('shiv')}"  # another one would pack other bytes
-    run(*pip, "install", *options, wheel, shiv, timeout_s=600)
+    environment = {**os.environ, "PYTHONPATH": ""}  # pip would take a checkout there as installed
+    run(*pip, "install", *options, wheel, shiv, env=environment, timeout_s=600)
     return directory / "bin/nodeagent"
 
 
