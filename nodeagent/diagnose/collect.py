@@ -24,7 +24,7 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, JsonObject
-from nodeagent.machine.probes.protocol import Probes, Stat
+from nodeagent.machine.probes.protocol import HttpResponse, Probes, Stat
 from nodeagent.machine.systemd import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
 from nodeagent.shared.reason_codes import ReasonCode
@@ -126,6 +126,23 @@ class Context:
     def output(self, *command: str) -> str:
         """Return the output of a command, which is run only once for all sources."""
         return self._read_once(command, lambda: self.probes.run(*command))
+
+    def response(self, url: str, timeout_s: float) -> HttpResponse:
+        """Return the response to a request that is sent only once for all sources.
+
+        An error is cached too, or every other source would wait for its own timeout.
+        """
+
+        def send() -> HttpResponse | HostError:
+            try:
+                return self.probes.get(url, timeout_s=timeout_s)
+            except HostError as error:
+                return error
+
+        response = self._read_once((url, timeout_s), send)
+        if isinstance(response, HostError):
+            raise response
+        return response
 
     def _read_once(self, key: object, read: Callable[[], Value]) -> Value:
         lock, values = self._once.setdefault(key, (threading.Lock(), []))

@@ -16,6 +16,7 @@ The one exception is the source `progress`, which reads whether the node is stil
 from __future__ import annotations
 
 import traceback
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TypedDict
@@ -238,11 +239,18 @@ def _mark_consequences(results: list[Result]) -> list[Result]:
     An explained finding loses its fix, which was chosen without knowing the cause and may do harm.
     """
     marked = list(results)
-    for position, cause in enumerate(results):
+    services = [result.finding.service if result.finding else "" for result in results]
+    positions: defaultdict[str, list[int]] = defaultdict(list)
+    for position, service in enumerate(services):
+        positions[service].append(position)
+    for position, (cause, service) in enumerate(zip(results, services, strict=True)):
         if not cause.explains or marked[position].status == "explained":
             continue
         cause_id = cause.check.id
-        for other_position, other in enumerate(marked):
+        # A finding about one service never explains a finding about another.
+        related = [*positions[""], *positions[service]] if service else range(len(results))
+        for other_position in related:
+            other = marked[other_position]
             if _is_cause_of(cause, other):
                 finding = other.finding and replace(other.finding, fix=())
                 marked[other_position] = Result(other.check, "explained", finding, cause_id)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 from nodeagent.core import json_records
@@ -323,6 +325,7 @@ OBSERVED_CHECKS: dict[str, CheckPatterns] = {
     **dict.fromkeys(("swarm.state", "swarm.managers", "swarm.nodes", "swarm.overlay"), _ENGINE),
     TASKS_CHECK: ("ssh.login", TASKS_CHECK),
 }
+_ALL_OBSERVED = tuple({pattern for patterns in OBSERVED_CHECKS.values() for pattern in patterns})
 _CHECKS_THAT_LIST_ALL_SERVERS = ("consul.quorum", "consul.split")  # in their evidence
 _SEVERITY_RANKS = {"fail": 0, "crash": 0, "warn": 1, "converging": 2, "info": 3}
 
@@ -482,13 +485,14 @@ def _node_findings(
 ) -> Iterator[ClusterFinding]:
     """Yield a node's own findings, and one more if it is coming up."""
     failure_cause = verdict.root_cause if verdict.outcome == "fail" else None
-    for position, result in enumerate(verdict.results):
+    # A step's finding can be in an earlier layer than its check, which only its place shows.
+    ranks = [LAYERS.index(result.check.layer) for result in reversed(verdict.results)]
+    layer_ranks = [*accumulate(ranks, min)][::-1]
+    consequences = _consequences(verdict)
+    for result, layer_rank in zip(verdict.results, layer_ranks, strict=True):
         is_note = result.status == "info" and (with_notes or result.check.id in ALWAYS_SHOWN_NOTES)
         if not result.is_open and not is_note:
             continue
-        # A step's finding can be in an earlier layer than its check, which only its place shows.
-        layer_rank = min(LAYERS.index(later.check.layer) for later in verdict.results[position:])
-        consequences = _consequences(result, verdict)
         yield ClusterFinding(
             [machine],
             result.check,
@@ -496,7 +500,7 @@ def _node_findings(
             result.finding or Finding(cause=""),
             layer_rank,
             is_cause_of_failure=result is failure_cause,
-            broken_checks=[result.check, *consequences],
+            broken_checks=[result.check, *consequences[result.check.id].values()],
         )
     if verdict.outcome == "converging":
         finding = Finding(cause=f"waits for {awaited(verdict)}")
@@ -504,13 +508,13 @@ def _node_findings(
         yield ClusterFinding([machine], COMING_UP, "converging", finding, broken_checks=pending)
 
 
-def _consequences(cause: Result, verdict: Verdict) -> list[Check]:
-    """Return the checks that fail, or cannot run, on the same node because of this result."""
-    return [
-        result.check
-        for result in verdict.results
-        if result.status in ("explained", "skipped") and result.reason == cause.check.id
-    ]
+def _consequences(verdict: Verdict) -> defaultdict[str, dict[str, Check]]:
+    """Return, for a check's id, the checks that fail or cannot run on the node because of it."""
+    consequences: defaultdict[str, dict[str, Check]] = defaultdict(dict)
+    for result in verdict.results:
+        if result.status in ("explained", "skipped"):
+            consequences[result.reason][result.check.id] = result.check
+    return consequences
 
 
 def _merge_equal(findings: Iterable[ClusterFinding]) -> list[ClusterFinding]:
@@ -631,13 +635,21 @@ def _without_effects(
     - it is about that node;
     - the fault is in something that the check observes, or has broken it according to that node.
     """
-    remaining = list(findings)
+    effects: set[ClusterFinding] = set()
     for cause in sorted(findings, key=lambda each: (_is_indirect(each), _rank(each))):
-        if cause not in remaining:
+        if cause in effects or not _can_explain(cause):
             continue
+        remaining = [other for other in findings if other not in effects]
         cause.effects = [other for other in remaining if _explains(cause, other, state)]
-        remaining = [other for other in remaining if other not in cause.effects]
-    return remaining
+        effects.update(cause.effects)
+    return [each for each in findings if each not in effects]
+
+
+def _can_explain(cause: ClusterFinding) -> bool:
+    """Whether it is a fault of a node that any check of another node could notice."""
+    if cause.status not in ("fail", "converging") or cause.is_service_failure:
+        return False
+    return any(matches_any(check, _ALL_OBSERVED) for check in cause.broken_checks)
 
 
 def _is_indirect(finding: ClusterFinding) -> bool:
@@ -651,8 +663,6 @@ def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterStatus
     Nodes that cannot reach each other all fail, and report each other. None of these failures is
     the cause, so such a failure explains only warnings, as when other nodes miss an isolated node.
     """
-    if cause.status not in ("fail", "converging") or cause.is_service_failure:
-        return False
     if _is_indirect(cause) and other.status != "warn":
         return False
     observed = OBSERVED_CHECKS.get(other.check.id, ())

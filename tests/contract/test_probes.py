@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
+import socketserver
+import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,7 +17,7 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.machine.probes.local_probes import LocalProbes
+from nodeagent.machine.probes.local_probes import MAX_RESPONSE_BYTES, LocalProbes
 from nodeagent.machine.probes.protocol import (
     Probes,
     timeout_factor_for_own_wait,
@@ -122,6 +126,28 @@ def test_a_program_that_fails_is_quoted() -> None:
 def test_a_socket_that_is_not_there_is_absent(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="absent"):
         LocalProbes().get(f"unix:{tmp_path}/none:/info")
+
+
+@pytest.mark.parametrize(("kind", "is_whole"), [("application/json", True), ("text/plain", False)])
+def test_only_the_engines_lists_have_no_size_limit(kind: str, is_whole: bool) -> None:
+    text = "x" * (MAX_RESPONSE_BYTES + 1)
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            while self.rfile.readline().strip():
+                pass
+            with contextlib.suppress(ConnectionError):
+                self.wfile.write(
+                    f'HTTP/1.0 200 OK\r\nContent-Type: {kind}\r\n\r\n"{text}"'.encode()
+                )
+
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as directory,
+        socketserver.UnixStreamServer(f"{directory}/engine", Handler) as server,
+    ):
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        body = LocalProbes().get(f"unix:{directory}/engine:/tasks", timeout_s=30).body
+    assert len(body) == (len(text) if is_whole else MAX_RESPONSE_BYTES)
 
 
 @needs_root

@@ -199,6 +199,11 @@ def running_options(facts: Facts) -> Options:
 CALL_TIMEOUT_S = 0.6
 # A worker's Engine refuses these, and logs an error each time.
 MANAGER_PATHS = ("/nodes", "/services", "/tasks")
+# Several sources need these, and each costs the Engine much: /info and /version start programs.
+SHARED_PATHS = ("/info", "/version", "/services?status=true", *MANAGER_PATHS)
+# A large Swarm needs seconds for these lists. Without a leader, the nodes are not listed either.
+_LONG_LIST = re.compile(r"/(services|tasks)(\?|$)")
+LONG_LIST_TIMEOUT_S = 8.0
 
 
 def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
@@ -211,7 +216,12 @@ def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S)
         raise HostError("ask", "the Docker Engine", "it does not run")
     if path.startswith(MANAGER_PATHS) and context.spec and not context.spec.is_server:
         raise HostError("ask the Engine for", path, "this node is a worker")
-    answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
+    if _LONG_LIST.match(path) and try_engine_query(context, "/nodes"):
+        timeout_s = LONG_LIST_TIMEOUT_S
+    if path in SHARED_PATHS:
+        answer = context.response(f"{SOCKET}{path}", timeout_s)
+    else:
+        answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
     if answer.status != 200:
         cause = f"status {answer.status}: {answer.body}"
         raise HostError("ask the Engine for", path, shorten(cause, 200))
@@ -319,14 +329,25 @@ def _dockerd_program(context: Context) -> DockerdProgram:
     program = next(filter(context.exists, dockerd.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
-    output = context.probes.version_output(str(program))
-    version = dockerd.parse_version_output(output)
+    version = _version_if_running(context, program)
+    if not version:
+        version = dockerd.parse_version_output(context.probes.version_output(str(program)))
     has_consul = None
     names_store = daemon_json.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = dockerd.Dockerd().has_consul()
     refusal = _validation_error(context, program, version)
     return {"version": version, "has_consul": has_consul, "refusal": refusal}
+
+
+def _version_if_running(context: Context, program: Path) -> str:
+    """Return the Engine's version if it runs this very file, and else "". Starting it is slow."""
+    with contextlib.suppress(HostError, PermissionError):
+        installed = context.probes.stat(str(program))
+        running = context.probes.stat(f"/proc/{context.unit(paths.ENGINE_UNIT).get('MainPID')}/exe")
+        if installed and running and installed.is_same_file(running):
+            return str(query_engine(context, "/version").get("Version", ""))
+    return ""
 
 
 def _validation_error(context: Context, program: Path, version: str) -> str | None:

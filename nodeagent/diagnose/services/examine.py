@@ -9,9 +9,7 @@ import contextlib
 import posixpath
 import re
 from collections.abc import Iterator, Sequence
-from functools import partial
 
-from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_object
@@ -40,6 +38,7 @@ from nodeagent.diagnose.services.logs import (
 )
 from nodeagent.diagnose.services.mounts import innermost_target
 from nodeagent.diagnose.services.names import PeerResolver, names_of
+from nodeagent.diagnose.services.tasks import read_snapshot
 from nodeagent.diagnose.services.trouble import (
     RECENT_S,
     TAIL_LINES,
@@ -462,7 +461,7 @@ def examine_moves(context: Context, services: Sequence[SwarmService]) -> Iterato
     if not with_data:
         return
     now = context.probes.clock()["now"]
-    swarm = read_swarm_state(partial(query_engine, context), services, with_data, now).swarm
+    swarm = context.cached(read_snapshot).swarm
     for service in with_data:
         left = find_left_data(service, swarm.tasks_of(service), swarm.nodes)
         if left and (mounts := local_mounts(service, read_shared_storage(context, [left.home]))):

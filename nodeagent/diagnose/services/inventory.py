@@ -6,7 +6,6 @@ A manager knows all tasks. A worker knows its own containers, and the tasks in t
 from __future__ import annotations
 
 import contextlib
-import urllib.parse
 from collections.abc import Iterator, Sequence
 from dataclasses import field
 from ipaddress import ip_address, ip_network
@@ -27,7 +26,6 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import STACK_LABEL, FileReference, SwarmService, SwarmTask
 from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL
 
-RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
 MAX_PASSWORD_BYTES = 200  # a longer secret is mostly a file of several lines, such as a key
 
 
@@ -102,7 +100,7 @@ def read_inventory(context: Context) -> Inventory:
     names = {service.id: service.name for service in services}
     # A task's container that the Swarm does not list as running is not yet healthy.
     containers = [each for each in local.values() if not each.is_task]
-    for task in map(SwarmTask, query_engine(context, f"/tasks?filters={RUNNING}")):
+    for task in map(SwarmTask, query_engine(context, "/tasks")):
         if task.is_running and task.service_id in names and task.node_id in nodes:
             listed = _task_container(task, names[task.service_id], nodes[task.node_id])
             containers.append(local.get(task.container_id, listed))

@@ -135,10 +135,15 @@ def _apply_filters(
     counts: Callable[[SwarmTask], bool],
 ) -> Refusals:
     """Return each node's obstacles, considering only the tasks for which `counts` is true."""
-    return {
-        node.id: _find_obstacles(swarm, service, node, list(filter(counts, swarm.tasks_on(node))))
-        for node in nodes
-    }
+    reserves = any(_amounts(service.template.reservations).values())
+    rivals = swarm
+    if not reserves and not _host_ports(service.ports):  # no other service can be in its way
+        rivals = replace(swarm, tasks=swarm.all_tasks_of(service))
+    refusals = {}
+    for node in nodes:
+        neighbours = list(filter(counts, rivals.tasks_on(node)))
+        refusals[node.id] = _find_obstacles(swarm, service, node, neighbours)
+    return refusals
 
 
 def _first_free_node(swarm: SwarmListing, refusals: Refusals) -> SwarmNode | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import urllib.parse
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from nodeagent.diagnose.services.on_worker import OwnTask
 
 
+SWARM_NETWORKS = "/networks?filters=" + urllib.parse.quote('{"scope": ["swarm"]}')
 OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers reported it
 LOG_LINES = 5
 LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
@@ -194,6 +196,17 @@ def read_listing(context: Context) -> SwarmListing:
     return SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
 
 
+def read_snapshot(context: Context) -> SwarmSnapshot:
+    """Return the whole Swarm on a manager, with its networks; raises HostError."""
+    return SwarmSnapshot(
+        now=context.probes.clock()["now"],
+        services=[service.data for service in context.cached(list_services) or ()],
+        tasks=query_engine(context, "/tasks"),
+        nodes=query_engine(context, "/nodes"),
+        networks=query_engine(context, SWARM_NETWORKS),
+    )
+
+
 def _read_states(context: Context) -> dict[str, ServiceState]:
     swarm = context.cached(read_listing)
     return states_of(swarm, context.probes.clock()["now"]) if swarm.nodes else {}
@@ -316,8 +329,7 @@ def _explain(
     from nodeagent.agent.features.service_failures import publish
     from nodeagent.diagnose.services.failing import explain_services
 
-    query, now = partial(query_engine, context), context.probes.clock()["now"]
-    state = tasks.read_swarm_state(query, services, suspects, now)
+    state = context.cached(read_snapshot)
     texts: dict[str, str] = {}
     if context.spec is not None:
         keys = KvKeys(context.spec.key_prefix)

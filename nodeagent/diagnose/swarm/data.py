@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
-from nodeagent.agent.features.service_failures.tasks import read_swarm_state
 from nodeagent.agent.steps.disruption import parse_local_data
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -18,7 +16,7 @@ from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.failures import update_command
-from nodeagent.diagnose.services.tasks import list_services
+from nodeagent.diagnose.services.tasks import list_services, read_snapshot
 from nodeagent.diagnose.steps import all_steps
 from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -202,13 +200,11 @@ def _data_problems(context: Context) -> list[JsonObject]:
     services = context.cached(list_services)
     if context.spec is None or services is None:
         return []
-    query, keys = partial(query_engine, context), KvKeys(context.spec.key_prefix)
-    with_data = [
-        each for each in services if has_data(each) or any(node_places(each, NOTHING_SHARED))
-    ]
-    if not with_data and not read_consul_key(context, keys.volume_locations):
+    keys = KvKeys(context.spec.key_prefix)
+    with_data = (has_data(each) or any(node_places(each, NOTHING_SHARED)) for each in services)
+    if not any(with_data) and not read_consul_key(context, keys.volume_locations):
         return []
-    swarm = read_swarm_state(query, services, with_data, context.probes.clock()["now"]).swarm
+    swarm = context.cached(read_snapshot).swarm
     listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
     locations = Locations(swarm, keys, entries)

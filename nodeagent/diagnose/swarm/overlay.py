@@ -305,7 +305,7 @@ class UnknownTask(TypedDict):
 def _unknown_tasks(context: Context) -> list[UnknownTask]:
     if context.mode != "native" or not context.is_active(paths.ENGINE_UNIT):
         return []
-    if not (29,) <= version_numbers(_query_engine(context, "/version")["Version"]) < (29, 8):
+    if not (29,) <= version_numbers(query_engine(context, "/version")["Version"]) < (29, 8):
         return []
     nodes = SWARM_NODES.read(context)
     ready = {node["id"]: node["name"] for node in nodes if node["state"] == "ready"}

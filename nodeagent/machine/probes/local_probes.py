@@ -539,7 +539,9 @@ def _http_get(
         )
         with connection.getresponse() as response:
             by_name = {name.lower(): value for name, value in response.getheaders()}
-            return response.status, by_name, response.read(MAX_RESPONSE_BYTES)
+            # The Engine's lists grow with the Swarm. Its logs are not JSON.
+            is_list = url.startswith("unix:") and "json" in by_name.get("content-type", "")
+            return response.status, by_name, response.read(None if is_list else MAX_RESPONSE_BYTES)
 
 
 # -- Write tests

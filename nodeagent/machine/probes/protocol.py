@@ -40,6 +40,9 @@ class Stat:
     device: int = 0  # of its file system
     inode: int = 0
 
+    def is_same_file(self, other: Stat) -> bool:
+        return bool(self.inode) and (self.device, self.inode) == (other.device, other.inode)
+
 
 @frozen_dataclass
 class Space:

@@ -235,7 +235,7 @@ class SwarmSnapshot:
 
     now: float  # in s since 1970
     services: Sequence[JsonObject]  # all, with their numbers of tasks
-    tasks: Sequence[JsonObject]  # all tasks of suspect services, and the running tasks of others
+    tasks: Sequence[JsonObject]  # at least all of suspect services, and the running ones of others
     nodes: Sequence[JsonObject]
     networks: Sequence[JsonObject] = ()  # the Swarm's networks
     reports: Mapping[str, TaskReport] = field(default_factory=dict)  # by the task's id

@@ -389,3 +389,22 @@ def test_running_containers_without_a_restart_policy_are_listed() -> None:
     assert read("engine.unrestarted", probes) == ["db", "made-by-an-api"]
     stopped = FakeProbes(files=probes.files)
     assert read("engine.unrestarted", stopped, "inactive") == []
+
+
+@pytest.mark.parametrize(("running_inode", "version"), [(1, "26.1.5"), (2, "28.0.0")])
+def test_dockerd_is_asked_for_its_version_only_if_another_file_runs(
+    running_inode: int, version: str
+) -> None:
+    program = str(dockerd.PROGRAMS[0])
+    probes = FakeProbes(
+        stats={
+            program: Stat(0o755, 0, 1, 0, inode=1),
+            "/proc/7/exe": Stat(0o755, 0, 1, 0, inode=running_inode),
+        },
+        commands={
+            ("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active\nMainPID=7\n",
+            (program, "--version"): "Docker version 28.0.0, build 1",
+        },
+        answers={f"{SOCKET}/version": HttpResponse(200, {}, {"Version": "26.1.5"})},
+    )
+    assert read("engine.program", probes)["version"] == version
