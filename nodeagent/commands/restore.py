@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import os
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nodeagent.commands.bootstrap import make_cluster_restore
 from nodeagent.commands.cluster_argument import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
+    open_cluster,
     refuse_options,
 )
 from nodeagent.commands.messages import say, say_on_stderr
@@ -38,6 +42,8 @@ USAGE = """\
        %(prog)s [CLUSTER] WHAT [--at TIME] [--from NAME] [--node NAME]
                          [--as NAME [--backup-first]]
                          [--keep VOLUME | --empty] [--plan]
+       %(prog)s [CLUSTER] WHAT --download DIR [--path PATH]
+                         [--at TIME] [--from NAME] [--keep VOLUME] [--plan]
        %(prog)s CLUSTER --machines FILE [--at TIME] [--from NAME]
                          [--rehearse [--no-isolation]] [--file FILE] [--plan]"""
 
@@ -89,10 +95,23 @@ def add_to(commands: Any) -> None:
     add_relay_options(parser)
     about = "with --rehearse: start all services, and let them reach other machines"
     parser.add_argument("--no-isolation", action="store_true", help=about)
-    parser.set_defaults(only_reads=_only_lists)
+    about = "copy the volumes' backups into DIR on this computer, instead of restoring them"
+    parser.add_argument("--download", type=Path, metavar="DIR", help=about)
+    about = "with --download: copy only this file or directory of the volume"
+    parser.add_argument("--path", type=_path_in_volume, default="", help=about)
+    parser.set_defaults(only_reads=_only_reads)
 
 
-def _only_lists(arguments: argparse.Namespace) -> bool:
+def _path_in_volume(text: str) -> str:
+    names = [name for name in text.split("/") if name not in ("", ".")]
+    if ".." in names:
+        raise argparse.ArgumentTypeError("give the path from the top of the volume, without ..")
+    return "/".join(names)
+
+
+def _only_reads(arguments: argparse.Namespace) -> bool:
+    if arguments.download:  # only the receiver has files to remove if it is interrupted
+        return bool(arguments.called)
     word = arguments.directory
     has_subject = arguments.what or (word and not is_cluster_directory(Path(word)))
     return bool(arguments.list or arguments.json or not (has_subject or arguments.machines))
@@ -105,6 +124,7 @@ def run(arguments: argparse.Namespace) -> int:
     selection = Selection.parse(arguments.at, arguments.sources or ())
     if not arguments.rehearse:
         refuse_options({"--no-isolation": arguments.no_isolation}, "needs --rehearse")
+    _check_download(arguments)
     word = arguments.directory
     is_here = arguments.called or not (word and is_cluster_directory(Path(word)))
     if is_here and not is_node():
@@ -118,6 +138,17 @@ def run(arguments: argparse.Namespace) -> int:
     refuse_options(options | {"--open": arguments.may_be_open}, "needs --machines")
     refuse_options({"--machines": arguments.machines}, "needs the cluster directory")
     return _run_here(arguments, selection) if is_here else _relay(arguments, selection)
+
+
+def _check_download(arguments: argparse.Namespace) -> None:
+    if not arguments.download:
+        refuse_options({"--path": arguments.path}, "needs --download")
+        return
+    options = _options_for_one_subject(arguments) | {"--keep": (), "--machines": arguments.machines}
+    options |= {"--list": arguments.list, "--json": arguments.json}
+    refuse_options(options, "cannot be combined with --download")
+    if not arguments.called and os.path.isfile(arguments.download):
+        raise UsageError(f"--download needs a directory, and {arguments.download} is a file")
 
 
 def _options_for_one_subject(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -140,6 +171,9 @@ def parse_subject(text: str) -> tuple[str, str]:
 
 def _check_subject(arguments: argparse.Namespace, what: str, selection: Selection) -> None:
     kind, _ = parse_subject(what)
+    if not what or kind in ("secret", "config", "network"):
+        reason = "needs a service, a stack or volume/NAME"
+        refuse_options({"--download": arguments.download}, reason)
     choosing = {"--at": selection.at, "--from": selection.sources, "--plan": arguments.plan}
     if not what or arguments.list or arguments.json:
         refuse_options(choosing | _options_for_one_subject(arguments), "does not apply to the list")
@@ -157,13 +191,25 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     _check_subject(arguments, arguments.what, selection)
     words = selection.words
-    for option, value in {"--node": arguments.node, "--as": arguments.new_name}.items():
+    options = {"--node": arguments.node, "--as": arguments.new_name}
+    options |= {"--download": arguments.download, "--path": arguments.path}
+    for option, value in options.items():
         words += [f"{option}={value}"] if value else []
     words += [f"--keep={name}" for name in arguments.keep or ()]
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += ["--backup-first"] * arguments.backup_first
     words += [arguments.what] if arguments.what else []
+    if arguments.download:
+        from nodeagent.laptop.relay import download_sender
+
+        return _receive(download_sender(open_cluster(Path(arguments.directory)), words), arguments)
     return relay_to_server(arguments, "restore", words)
+
+
+def _receive(sender: Callable[[BinaryIO], int], arguments: argparse.Namespace) -> int:
+    from nodeagent.machine.volumes.download_stream import receive
+
+    return receive(sender, arguments.download, say, is_plan=arguments.plan)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -191,14 +237,21 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
         arguments.empty,
         arguments.plan,
         arguments.backup_first,
+        str(arguments.download or ""),
+        arguments.path,
     )
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
         return Exit.OK
-    end_with_relay(arguments)
-    restore.RestoreOperation(
+    operation = restore.RestoreOperation(
         local.spec, local.host, local.tools, request, say, question_for(arguments)
-    ).run()
+    )
+    if arguments.download and arguments.called:
+        return operation.download(sys.stdout.buffer)
+    if arguments.download:
+        return _receive(operation.download, arguments)
+    end_with_relay(arguments)
+    operation.run()
     return Exit.OK
 
 

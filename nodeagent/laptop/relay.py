@@ -22,7 +22,7 @@ from nodeagent.laptop.ssh.cluster import (
 )
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
-from nodeagent.machine.process.command_output import copy_output
+from nodeagent.machine.process.command_output import Producer, copy_output
 
 # $1 is the width of this computer's terminal.
 RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
@@ -80,21 +80,40 @@ def run_on_server(
 
     The confirmation is read from `answers`.
     """
+    server = _find_server(cluster)
+    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
+    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
+    if exit_code == Exit.USAGE:
+        _refuse_earlier_release(cluster, server, subcommand)
+    return exit_code
+
+
+def download_sender(cluster: RemoteCluster, words: Sequence[str]) -> Producer:
+    """Return a command that writes the stream of `restore --download` from a server."""
+    server = _find_server(cluster)
+    _refuse_earlier_release(cluster, server, "restore", "--download")
+    words = ["restore", f"--directory={cluster.directory.path}", *words]
+    return lambda output: cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
+
+
+def _find_server(cluster: RemoteCluster) -> Target:
     try:
-        server, _ = find_server(cluster)
+        return find_server(cluster)[0]
     except NoMachineAnswers as error:
         command = shell_command(
             "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
         )
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
-    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
-    if exit_code == Exit.USAGE:
-        known = cluster.shell.call(
-            server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
-        )
-        if known.exit_code != 0:
-            upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
-            raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
-    return exit_code
+
+
+def _refuse_earlier_release(
+    cluster: RemoteCluster, server: Target, subcommand: str, option: str = ""
+) -> None:
+    """Raise RefusedError if a server's release lacks this command, or this option of it."""
+    known = cluster.shell.call(
+        server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
+    )
+    if known.exit_code != 0 or option not in known.output:
+        upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
+        raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")

@@ -67,6 +67,15 @@ def _produce(name: str, producer: Producer, events: _Events) -> None:
 
 def copy_output(producer: Producer, write: Callable[[bytes], object]) -> int:
     """Pass a command's output to `write` unchanged, as it arrives; return its exit code."""
+    pipe, exit_code = start_producer(producer)
+    with pipe:
+        while line := pipe.readline(MAX_LINE_BYTES):
+            write(line)
+    return exit_code.result()
+
+
+def start_producer(producer: Producer) -> tuple[BinaryIO, Future[int]]:
+    """Start a command in a thread; return its output, which the caller closes, and its result."""
     read_end, write_end = os.pipe()
     exit_code: Future[int] = Future()
 
@@ -79,10 +88,7 @@ def copy_output(producer: Producer, write: Callable[[bytes], object]) -> int:
             exit_code.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
-    with os.fdopen(read_end, "rb") as pipe:
-        while line := pipe.readline(MAX_LINE_BYTES):
-            write(line)
-    return exit_code.result()
+    return os.fdopen(read_end, "rb"), exit_code
 
 
 def open_input(path: str) -> BinaryIO | None:

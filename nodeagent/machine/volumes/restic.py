@@ -217,6 +217,10 @@ class Restic:
         arguments = ("dump", "--no-lock", snapshot_id, f"/{name}")
         return temporary_file(name, lambda output: self._run_into(output, arguments))
 
+    def read_into(self, arguments: Sequence[str], output: IO[bytes]) -> int:
+        """Run a command that only reads, with output of any length."""
+        return self._run_into(output, (*arguments, "--no-lock"))
+
     # -- Running restic
 
     def _list(self, kind: str) -> list[str]:

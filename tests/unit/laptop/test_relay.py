@@ -17,6 +17,7 @@ import pytest
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
+from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.laptop.answering_machines import Machines, machines
 
 __all__ = ["machines"]
@@ -146,3 +147,34 @@ def test_a_refused_command_reaches_no_machine(
     assert main(words) == Exit.USAGE
     assert message.encode() in capfdbinary.readouterr().err
     assert machines.calls == []
+
+
+def test_a_download_from_an_earlier_release_gets_one_sentence(
+    machines: Machines, capfd: pytest.CaptureFixture[str]
+) -> None:
+    machines.answers["help restore"] = RemoteResult(0, "usage: nodeagent restore [--plan]", "")
+    assert main(["restore", "demo", "db", "--download", "out"]) == Exit.BLOCKED
+    assert capfd.readouterr().err == (
+        "nodeagent: server1 has an earlier release; upgrade first: nodeagent push demo --upgrade\n"
+    )
+
+
+@pytest.mark.usefixtures("machines")
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--download out", "--download needs a service, a stack or volume/NAME"),
+        ("secret/word --download out", "--download needs a service, a stack or volume/NAME"),
+        ("db --path a", "--path needs --download"),
+        ("db --download demo/machines.txt", "--download needs a directory"),
+        ("db --download out --node worker1", "--node cannot be combined with --download"),
+        ("db --download out --empty", "--empty cannot be combined with --download"),
+        ("db --download out --json", "--json cannot be combined with --download"),
+        ("--download out --machines new", "--machines cannot be combined with --download"),
+    ],
+)
+def test_a_download_refuses_the_options_of_a_restore(
+    options: str, message: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["restore", "demo", *options.split()]) == Exit.USAGE
+    assert message in capfd.readouterr().err

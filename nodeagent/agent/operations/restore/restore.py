@@ -11,11 +11,13 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property
+from typing import IO
 
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
 from nodeagent.agent.features.volume_backups import repositories, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
 from nodeagent.agent.operations.restore import (
+    download,
     locking,
     originals,
     placement,
@@ -35,7 +37,7 @@ from nodeagent.agent.operations.restore.volume_plan import (
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
@@ -164,6 +166,18 @@ class RestoreOperation:
             recorded = self._record(plan, lock)
             self._prepare_services(recorded, lock)
             self._finish(recorded)
+
+    def download(self, output: IO[bytes]) -> int:
+        """Write the backups that `run` would restore to a stream, and return the exit code."""
+        storage, planner = self._storage, self._read_cluster()
+        wanted = planner.wanted()
+        if not wanted:
+            listing = shell_command("nodeagent", "restore", self.request.directory)
+            problem = f"{self.request.name} has no backed-up volume to download"
+            raise RefusedError(f"{problem}. To see the volumes, run: {listing}")
+        choices = planner.choose_snapshots(wanted, self._read_backups_of(wanted, planner.records))
+        download.send(self.request, choices, storage, self.say, output)
+        return Exit.OK
 
     # -- Planning
 

@@ -48,6 +48,8 @@ class RestoreRequest:
     is_empty: bool = False  # --empty: no volume is restored
     is_plan: bool = False
     is_backed_up_first: bool = False  # --backup-first
+    download: str = ""  # the user's directory
+    path: str = ""  # to download, relative to the volume
 
     @property
     def command(self) -> list[str]:
@@ -55,6 +57,7 @@ class RestoreRequest:
         what = "/".join(filter(None, (self.kind, self.name)))
         words = ["nodeagent", "restore", self.directory, what]
         options = [("--as", self.new_name), ("--node", self.node)]
+        options += [("--download", self.download), ("--path", self.path)]
         for option, value in [*options, *(("--keep", each) for each in self.keep)]:
             words += [option, value] if value else []
         return words
@@ -298,8 +301,10 @@ class VolumePlanner:
 
     # -- Snapshots and target nodes
 
-    def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[choice.Choice]:
-        """Return the restores with their snapshots and target nodes, ready to be recorded."""
+    def choose_snapshots(
+        self, wanted: Sequence[VolumeRestore], stored: StoredBackups
+    ) -> list[choice.Choice]:
+        """Return the restores with their snapshots; raises RefusedError if that is ambiguous."""
         request = self.request
         choice.check_sources(stored, request.selection)
         stored = replace(stored, cluster=(), volumes=list(self._offered(stored.volumes)))
@@ -313,9 +318,15 @@ class VolumePlanner:
         choices = _without_unsaved_binds(chooser, list(map(chooser.choose, wanted)))
         for each in choices:
             if each.missing:
-                raise RefusedError(choice.missing_text(each, request.selection, request.command))
+                shown = _without_target(each) if request.download else each
+                raise RefusedError(choice.missing_text(shown, request.selection, request.command))
         if reasons := [ambiguity.reason for each in choices for ambiguity in each.ambiguities]:
             raise RefusedError(choice.refusal(reasons, chooser.options(choices), request.command))
+        return list(map(_without_target, choices)) if request.download else choices
+
+    def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[choice.Choice]:
+        """Return the restores with their snapshots and target nodes, ready to be recorded."""
+        choices = self.choose_snapshots(wanted, stored)
         placed = [self._with_followers(self._with_node(each)) for each in choices]
         targets = [(each.node, name) for each in placed for name in each.names]
         if len(set(targets)) < len(targets):
@@ -533,6 +544,11 @@ def _without_unsaved_binds(
         return choices
     left_out = [*others[0].left_out, *(name for each in unsaved for name in each.missing)]
     return [replace(others[0], left_out=left_out), *others[1:]]
+
+
+def _without_target(chosen: choice.Choice) -> choice.Choice:
+    """A download goes to no node and starts no service, so its messages name neither."""
+    return replace(chosen, restore=replace(chosen.restore, node="", services=()))
 
 
 def undo_commands(done: VolumeRestore, planner: VolumePlanner) -> list[Sequence[str]]:
