@@ -17,6 +17,7 @@ from nodeagent.core.wrap_text import columns, lay_out_table
 
 if TYPE_CHECKING:
     from nodeagent.laptop.applications.ps import Overview, PortRow, ServiceRow, TaskRow, VolumeRow
+    from nodeagent.laptop.applications.usage import Usage
 
 SERVICE_TITLES = ("SERVICE", "STATE", "TASKS", "RESTARTS", "AGE", "NODES", "PORTS", "IMAGE")
 TASK_TITLES = ("TASK", "ID", "STATE", "SINCE", "NODE", "IMAGE")
@@ -42,31 +43,40 @@ def add_to(commands: Any) -> None:
     about = "list only this stack or service, with its tasks and volumes"
     parser.add_argument("name", nargs="?", metavar="STACK|SERVICE", help=about)
     parser.add_argument("--json", action="store_true", help="print JSON")
+    about = "show how much of the processors, memory and disks is in use, beside the limits"
+    parser.add_argument("--usage", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 whatever the services' states are, or 6 if the volumes' records are unreadable."""
+    """Return 0 whatever the services' states are, or 6 if something could not be read."""
     cluster = open_cluster(arguments.directory)
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.core.json_records import to_json
     from nodeagent.laptop.applications.ps import read_overview
 
     directory = cluster.directory.path
-    overview = read_overview(cluster, arguments.name)
+    if arguments.usage:
+        from nodeagent.laptop.applications.usage import read_usage
+
+        overview, usage = read_usage(cluster, arguments.name)
+    else:
+        overview, usage = read_overview(cluster, arguments.name), None
     if arguments.json:
-        print(json.dumps(one_line_each(to_json(overview)), indent=2))
-    elif not overview.services:
+        listed = to_json(overview) | ({"usage": to_json(usage)} if usage else {})
+        print(json.dumps(one_line_each(listed), indent=2))
+    elif not (overview.services or usage):
         deploy = shell_command("nodeagent", "deploy", directory, "FILE")
         say(f"Nothing is deployed. To deploy a stack, run: {deploy}")
     else:
-        print("\n\n".join("\n".join(table) for table in _tables(overview)))
+        tables = _usage_tables(overview, usage) if usage else _tables(overview)
+        print("\n\n".join("\n".join(table) for table in tables))
         if failing := [each.name for each in overview.services if _needs_diagnosis(each)]:
             diagnose = shell_command("nodeagent", "diagnose", directory, failing[0])
             say(f"\nTo see why, run: {diagnose}")
     if overview.volumes_error:
         say_on_stderr(f"nodeagent: {overview.volumes_error}")
         return Exit.WAITING
-    return Exit.OK
+    return Exit.WAITING if usage and any(node.error for node in usage.nodes.values()) else Exit.OK
 
 
 def _needs_diagnosis(service: ServiceRow) -> bool:
@@ -80,6 +90,17 @@ def _tables(overview: Overview) -> Iterator[list[str]]:
         yield _table(TASK_TITLES, [_task_row(each, overview.now) for each in overview.tasks])
     if overview.volumes:
         yield _table(VOLUME_TITLES, [_volume_row(each, overview) for each in overview.volumes])
+
+
+def _usage_tables(overview: Overview, usage: Usage) -> list[list[str]]:
+    from nodeagent.laptop.applications.usage_tables import size_cell, usage_tables
+
+    volumes: list[Row] = []
+    for each in overview.volumes:
+        cells, remark = _volume_row(each, overview)
+        volumes.append(((*cells, size_cell(each.size_bytes)), remark))
+    tables = [*usage_tables(overview, usage), ((*VOLUME_TITLES, "SIZE"), volumes)]
+    return [_table(titles, rows) for titles, rows in tables if rows]
 
 
 def _table(titles: Sequence[str], rows: Sequence[Row]) -> list[str]:
@@ -99,7 +120,7 @@ def _service_row(service: ServiceRow, now: float) -> Row:
     cells = (
         service.name,
         service.state,
-        f"{service.completed if service.is_job else service.running}/{service.wanted}",
+        service.task_count,
         str(service.restarts),
         _age(service.created_at, now),
         ",".join(nodes) if len(nodes) <= MAX_NODES else f"{len(nodes)} nodes",

@@ -10,6 +10,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
 from nodeagent.laptop.applications.selection import Selection, select
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import ask_manager
 from nodeagent.laptop.sessions import task_name
 from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -54,6 +55,10 @@ class ServiceRow:
     created_at: float
     updated_at: float
 
+    @property
+    def task_count(self) -> str:
+        return f"{self.completed if self.is_job else self.running}/{self.wanted}"
+
 
 @frozen_dataclass(kw_only=True)
 class TaskRow:
@@ -73,11 +78,12 @@ class VolumeRow:
     state: str  # a `VolumeStatus`, or: shared | disposable
     node: str
     last_backup_at: float | None
+    size_bytes: int | None = None  # at that backup
 
 
 @frozen_dataclass(kw_only=True)
 class Overview:
-    """Tasks and volumes are listed only if a name was given."""
+    """Tasks are listed only if a name was given, and volumes also with --usage."""
 
     schema_version: int = 1
     now: float  # by a server's clock, as all times are
@@ -89,16 +95,28 @@ class Overview:
 
 def read_overview(cluster: RemoteCluster, word: str | None) -> Overview:
     """List all services with one request, or what this name means with a second one."""
-    server, swarm, now = ask_manager(cluster, *filter(None, [word]))
+    listing = ask_manager(cluster, *filter(None, [word]))
+    return overview_of(cluster, word, *listing, has_volumes=word is not None)
+
+
+def overview_of(
+    cluster: RemoteCluster,
+    word: str | None,
+    server: Target,
+    swarm: SwarmListing,
+    now: float,
+    *,
+    has_volumes: bool,
+) -> Overview:
+    """Return the rows for a server's listing."""
     ages = Ages(now)
     selection = Selection(swarm.services) if word is None else select(swarm, word)
     services = sorted(selection.services, key=lambda each: each.name)
     overview = Overview(now=now, services=[_service_row(swarm, each, ages) for each in services])
-    if word is None:
-        return overview
-    tasks = [row for each in services for row in _task_rows(swarm, selection, each, ages)]
-    overview = replace(overview, tasks=tasks)
-    if not any(map(_listed_mounts, services)):
+    if word is not None:
+        tasks = [row for each in services for row in _task_rows(swarm, selection, each, ages)]
+        overview = replace(overview, tasks=tasks)
+    if not (has_volumes and any(map(_listed_mounts, services))):
         return overview
     from nodeagent.laptop.volumes import with_records  # it takes a quarter of the time to start
 
@@ -247,5 +265,6 @@ def _copies_of(locations: Locations, volume: str) -> Iterator[VolumeRow]:
     for node in nodes:
         own = [each for each in repositories if each.node == node or len(nodes) == 1]
         backups = [backup for each in own for backup in each.volumes if backup.name == volume]
-        taken_at = max((each.taken_at for each in backups if not each.is_stray), default=0.0)
-        yield VolumeRow(name=volume, state=state, node=node, last_backup_at=taken_at or None)
+        taken = [(b.taken_at, b.size) for b in backups if b.taken_at and not b.is_stray]
+        at, size = max(taken) if taken else (None, None)
+        yield VolumeRow(name=volume, state=state, node=node, last_backup_at=at, size_bytes=size)

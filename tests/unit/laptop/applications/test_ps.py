@@ -58,7 +58,9 @@ def shop(swarm, monkeypatch):
     keys = keys_of("demo")
     records = {
         keys.repository(node): RepositoryRecord(
-            node, node, (VolumeState("shop_data", (), 1, taken_at=NOW - age_s, is_stray=is_stray),)
+            node,
+            node,
+            (VolumeState("shop_data", (), 1, True, NOW - age_s, age_s << 20, is_stray=is_stray),),
         )
         for node, age_s, is_stray in (("server1", 3 * 3600, False), ("server2", 60, True))
     }
