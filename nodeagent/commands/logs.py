@@ -6,6 +6,8 @@ With a name, it shows the logs of a stack or a service, which `laptop/applicatio
 from __future__ import annotations
 
 import argparse
+import heapq
+import itertools
 import re
 import sys
 import time
@@ -25,22 +27,22 @@ from nodeagent.commands.cluster_argument import (
 )
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
-from nodeagent.core.control_characters import one_line, sanitize
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import redact
+from nodeagent.core.redaction import LogFilter
 from nodeagent.machine.process.command_output import Event
 
 UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
 DEFAULT_LINES = 30
-MAX_LINES = 100_000  # of each node; they are merged in memory
 RUN_COMMAND = 'exec "$@"'
 THIS_MACHINE = "this machine"
 
+_BATCH_LINES = 1000
+_INDENT = "    "  # of a wrapped line's further parts
 _TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it
 _REMARK = "-- "  # begins journalctl's own lines, such as `-- No entries --`
 _CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
-#: Runs a command line on each of these nodes at once, and yields the events with the node's name.
+#: Starts a command line on each of these nodes at once, and yields the events with the node's name.
 RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
 
 
@@ -50,7 +52,7 @@ class LogQuery:
 
     unit: str
     since: float | None  # in s since 1970
-    max_entries: int  # of each node, the latest
+    max_entries: int | None  # of each node, the latest; None: all that are `since`
     follows: bool
 
     def command(self) -> list[str]:
@@ -104,16 +106,16 @@ def add_to(commands: Any) -> None:
 
 
 def _line_count(text: str) -> int:
-    if text.isdecimal() and len(text) < 10 and int(text) <= MAX_LINES:
+    if text.isdecimal() and len(text) < 10:
         return int(text)
-    raise argparse.ArgumentTypeError(f"{text!r}: a number from 0 to {MAX_LINES} is needed")
+    raise argparse.ArgumentTypeError(f"{text!r}: a number from 0 to 999999999 is needed")
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0, or 6 if the log of some node could not be read; the others are still shown."""
+    """Return 0, or 6 if some lines could not be read; the others are still shown."""
     check_node_option(arguments)
-    if arguments.lines is None:
-        arguments.lines = DEFAULT_LINES if arguments.since is None else MAX_LINES
+    if arguments.lines is None and arguments.since is None:
+        arguments.lines = DEFAULT_LINES
     if arguments.name is not None:
         refuse_options({"--unit": arguments.unit}, "is for the logs of the nodes: omit the name")
         return _show_application(arguments)
@@ -125,6 +127,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _show_application(arguments: argparse.Namespace) -> int:
+    cluster = open_cluster(arguments.directory)
     from nodeagent.laptop.applications import logs
     from nodeagent.machine.standard_streams import raise_if_output_is_closed
 
@@ -138,15 +141,15 @@ def _show_application(arguments: argparse.Namespace) -> int:
     exit_code = Exit.OK
     is_empty = True
     is_terminal = sys.stdout.isatty()
-    for item in logs.read_logs(open_cluster(arguments.directory), request):
-        if isinstance(item, str):
-            is_empty = False
-            print(_break_line(item) if is_terminal else item, flush=arguments.follow)
-        elif item is None:
-            raise_if_output_is_closed()
-        else:
+    for item in logs.read_logs(cluster, request):
+        if isinstance(item, logs.LogProblem):
             print(f"nodeagent: {item.text}", file=sys.stderr)
             exit_code = Exit.WAITING
+        elif item:
+            is_empty = False
+            print("\n".join(map(_break_line, item) if is_terminal else item), flush=True)
+        else:
+            raise_if_output_is_closed()
     if is_empty and exit_code == Exit.OK:
         print(f"the log of {arguments.name} has no such lines", file=sys.stderr)
     return exit_code
@@ -154,12 +157,14 @@ def _show_application(arguments: argparse.Namespace) -> int:
 
 def _break_line(line: str) -> str:
     """Wrap a line, even within a word, so that no text in a log can pose as another task's."""
-    import textwrap
-
     from nodeagent.core.wrap_text import columns
 
-    width = max(columns(), 20)
-    return textwrap.fill(line, width, subsequent_indent="    ", break_on_hyphens=False)
+    line, width = line.expandtabs(), max(columns(), 20)
+    if len(line) <= width:
+        return line
+    # textwrap would drop spaces, and takes quadratic time for a long word.
+    room = width - len(_INDENT)
+    return f"\n{_INDENT}".join(re.findall(rf".{{1,{room}}}$|.{{0,{room - 1}}} |.{{{room}}}", line))
 
 
 # -- The journal of the nodes
@@ -199,7 +204,7 @@ def _for_terminal(line: str) -> str:
     from nodeagent.commands.messages import wrap_words
     from nodeagent.core.wrap_text import columns
 
-    return "\n".join(wrap_words(line, columns(), "    ")) if sys.stdout.isatty() else line
+    return "\n".join(wrap_words(line, columns(), _INDENT)) if sys.stdout.isatty() else line
 
 
 def _runners(arguments: argparse.Namespace) -> dict[str, Callable[[Sequence[str], BinaryIO], int]]:
@@ -234,28 +239,69 @@ def log_lines(
     """
     width = max(map(len, nodes))
     prefixes = {node: f"{node:{width}}  " if len(nodes) > 1 else "" for node in nodes}
-    entries: dict[str, deque[_Entry]] = {node: deque(maxlen=query.max_entries) for node in nodes}
-    cursors = dict.fromkeys(nodes, "")  # of the nodes that have not failed
-    for node, line in _lines_and_errors(run_commands(dict.fromkeys(nodes, query.command()))):
-        if isinstance(line, HostError):
-            del cursors[node]
-            yield node, line
-        elif cursor := _CURSOR.fullmatch(line):
-            cursors[node] = cursor[1]
-        elif not line.startswith(_REMARK):
-            at, text = _parse_line(line)
-            _add_line(entries[node], at, prefixes[node] + text)
-    merged = [entry for node in nodes for entry in entries[node]]
-    for entry in sorted(merged, key=lambda entry: entry.at):
+    journals = {node: _Journal(prefixes[node]) for node in nodes}
+    sources: list[Iterable[_Entry]] = [
+        journals[node].entries(run_commands({node: query.command()})) for node in nodes
+    ]
+    if query.max_entries is not None:
+        sources = [deque(source, maxlen=query.max_entries) for source in sources]
+    for entry in heapq.merge(*sources, key=lambda entry: entry.at):
         yield from entry.lines
-    if not query.follows:
-        return
-    commands = {node: query.follow_command(cursor) for node, cursor in cursors.items()}
+    commands = {}
+    for node, journal in journals.items():
+        if journal.error:
+            yield node, journal.error
+        elif query.follows:
+            commands[node] = query.follow_command(journal.cursor)
     for node, line in _lines_and_errors(run_commands(commands)):
         if isinstance(line, HostError):
             yield node, line
         elif not line.startswith(_REMARK):
-            yield prefixes[node] + _parse_line(line)[1]
+            yield from (text for _, text in journals[node].shown([line]))
+
+
+class _Journal:
+    """Turns the output of journalctl on one node into the lines to print."""
+
+    def __init__(self, prefix: str) -> None:
+        self.cursor = ""
+        self.error: HostError | None = None
+        self._prefix = prefix
+        self._filter = LogFilter()
+
+    def entries(self, events: Iterable[tuple[str, Event]]) -> Iterator[_Entry]:
+        """Yield the entries that a command prints. One can have several lines, as a traceback."""
+        lines, entry = self._lines(events), _Entry(0.0, [])
+        # The filter needs the first lines together, in case they begin within a private key.
+        while batch := list(itertools.islice(lines, _BATCH_LINES)):
+            for at, text in self.shown(batch):
+                if at is not None:
+                    if entry.lines:
+                        yield entry
+                    entry = _Entry(at, [])
+                entry.lines.append(text)
+        if entry.lines:
+            yield entry
+
+    def shown(self, lines: Sequence[str]) -> Iterator[tuple[float | None, str]]:
+        """Yield each line's time, and its text with that time in UTC. A continuation has none."""
+        for line in self._filter.lines(lines):
+            timestamp = _TIMESTAMP.match(line)
+            if timestamp is None:
+                yield None, self._prefix + line
+                continue
+            at = float(timestamp[1])
+            shown_time = time.strftime("%b %d %H:%M:%S", time.gmtime(at))
+            yield at, f"{self._prefix}{shown_time} {line[timestamp.end() :]}"
+
+    def _lines(self, events: Iterable[tuple[str, Event]]) -> Iterator[str]:
+        for _, line in _lines_and_errors(events):
+            if isinstance(line, HostError):
+                self.error = line
+            elif cursor := _CURSOR.fullmatch(line):
+                self.cursor = cursor[1]
+            elif not line.startswith(_REMARK):
+                yield line
 
 
 def _lines_and_errors(events: Iterable[tuple[str, Event]]) -> Iterator[tuple[str, str | HostError]]:
@@ -264,21 +310,3 @@ def _lines_and_errors(events: Iterable[tuple[str, Event]]) -> Iterator[tuple[str
             yield node, event
         elif event != 0:
             yield node, HostError("run", "journalctl", f"exit status {event}")
-
-
-def _parse_line(line: str) -> tuple[float | None, str]:
-    """Return a line's time, and its text with that time in UTC. A continuation line has none."""
-    text = redact(one_line(sanitize(line).expandtabs()))
-    timestamp = _TIMESTAMP.match(text)
-    if timestamp is None:
-        return None, text
-    at = float(timestamp[1])
-    return at, f"{time.strftime('%b %d %H:%M:%S', time.gmtime(at))} {text[timestamp.end() :]}"
-
-
-def _add_line(entries: deque[_Entry], at: float | None, line: str) -> None:
-    """Begin an entry, or continue the last one, such as a traceback."""
-    if at is None and entries:
-        entries[-1].lines.append(line)
-    else:
-        entries.append(_Entry(at or 0.0, [line]))

@@ -15,12 +15,18 @@ import shlex
 from typing import Any
 
 _TRUSTED_ESCAPE = f"\x1b{os.urandom(8).hex()}"  # replaces the escape character; random per process
-# C0 without tab and newline, DEL and C1; line and paragraph separators; and all characters with the
-# property Bidi_Control, which reorder text: https://www.unicode.org/reports/tr9
-_CONTROLS = "\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"
-# A control sequence, such as a colour, is removed whole, or its rest would be noise (ECMA-48, 5.4).
-_SEQUENCE = r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"
-_REMOVED = re.compile(f"{_TRUSTED_ESCAPE}|{_SEQUENCE}|[{_CONTROLS}]")
+# C0 without tab and newline, DEL and C1; line and paragraph separators; and the embeddings,
+# overrides and isolates that reorder text: https://www.unicode.org/reports/tr9. The marks of
+# direction stay, because Arabic and Hebrew need them, and they do no more than a letter does.
+_CONTROLS = "\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069"
+# A sequence is removed whole, or its rest would be noise: a colour or a movement, a title or a
+# link, and the choice of a character set (ECMA-48, 5.4 and 5.6; ECMA-35).
+_CSI_REST = "[0-?]*[ -/]*[@-~]"
+_ESCAPE_REST = rf"\[{_CSI_REST}|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|[()][0-~]"
+# With a set of characters at its start, a pattern skips plain text several times as fast.
+_REMOVED = re.compile(
+    rf"[{_CONTROLS}](?:(?<=\x1b)(?:{_TRUSTED_ESCAPE[1:]}|{_ESCAPE_REST})|(?<=\x9b){_CSI_REST})?"
+)
 
 
 def trusted(sequence: str) -> str:

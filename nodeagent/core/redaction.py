@@ -1,10 +1,13 @@
-"""The one filter for secrets in bundles, logs and reports.
+"""The filters for secrets: a broad one for reports and bundles, and a narrow one for logs.
 
-Those quote the logs, configuration and command lines of other programs, so any text may contain a
-secret. Hexadecimal digests and ids are kept, because they are needed for comparisons. No pattern
-recognises half of a secret, so `shorten` redacts before it cuts.
+People share reports, which quote the logs, configuration and command lines of other programs. So
+`Redactor` removes whatever looks like a secret. People read a log to learn what exactly was
+written, so `LogFilter` removes only what is certainly one.
 
-No pattern finds a password that stands alone. So this filter is not what protects secrets from
+Hexadecimal digests and ids are kept, because they are needed for comparisons. No pattern recognises
+half of a secret, so `shorten` redacts before it cuts.
+
+No pattern finds a password that stands alone. So the filters are not what protects secrets from
 workers: see shared/records/kv_keys.py.
 """
 
@@ -12,12 +15,15 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Sequence
 from typing import Any
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, sanitize
 
 REDACTED = "[redacted]"
 
+_SWARM_TOKEN = r"SWM(?:TKN|KEY)-1-[0-9a-zA-Z-]+"
+_UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _PASSWORD = r"password|passwd|passphrase|pwd|secret|token|credentials?|api[_-]?key"
 _SECRET_NAME = rf"(?:{_PASSWORD}|pass|key|encrypt)"
 # Its quotes may be escaped, as in the journal.
@@ -29,7 +35,7 @@ _VALUE = rf"""(?:{_QUOTED}|(?:\\?["'](?=\w))?(?P<secret>{_WORD}))"""
 # Each pattern has the name under which a bundle counts its matches. What is removed is the group
 # `secret` or `quoted`, or else the whole match.
 _PATTERNS = (
-    ("swarm-token", r"SWM(?:TKN|KEY)-1-[0-9a-zA-Z-]+"),
+    ("swarm-token", _SWARM_TOKEN),
     (
         "pem",  # a private key, even if truncated
         r"(?s)-----BEGIN (?P<label>[A-Z ]*(?:KEY|SECRET)[A-Z ]*)-----"
@@ -67,7 +73,7 @@ _PATTERNS = (
         r"(?<![A-Za-z0-9+/=])(?=[A-Za-z0-9+/]{43}=(?![A-Za-z0-9+/=]))"
         r"(?=[A-Za-z0-9+/]*[A-Z])(?=[A-Za-z0-9+/]*[a-z])(?=[A-Za-z0-9+/]*[0-9+]).{44}",
     ),
-    ("uuid-token", r"(?i)(?<=token )[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"),  # of Consul
+    ("uuid-token", rf"(?i)(?<=token ){_UUID}"),  # of Consul
 )
 # runc quotes a command that it cannot start, and swarmkit a variable that it cannot expand. The
 # text may have been cut before the closing quote.
@@ -77,6 +83,28 @@ _COMMAND = (
 )
 # The keys of options whose whole value may be a secret: a proxy, or the URL of a log service.
 _SECRET_KEY = rf"(?i){_PASSWORD}|passw|proxy|-url$"
+
+# What is removed from a log, as in _PATTERNS. Each begins with plain text, which is found quickly.
+_AFTER_NAME = r"""\\?["']? ?[:=] *\\?["']?"""
+_LOG_PATTERNS = (
+    _SWARM_TOKEN,
+    # Not a port, nor an image's tag. A password may contain `@`, or `/` if the user has no `@`.
+    r"""://(?:[^\s/:@"'|,\[]{0,128}:|[^\s/:"'|,\[]{1,128}:(?=[^\s/]{1,256}@))"""
+    r"""(?![0-9]{1,5}[/?#|,;:'\\)\]>])(?P<secret>[^\s"@]{1,512}(?:@[^\s"@/?|,;\\]{0,64}){0,8})"""
+    r"@(?!sha256:)",
+    *(
+        rf"{name}{_AFTER_NAME}(?P<secret>{_UUID})"
+        for name in ("CONSUL_HTTP_TOKEN", "X-Consul-Token", "SecretID", "token(?<=[?&]token)")
+    ),
+    *(
+        rf"{name}{_AFTER_NAME}(?P<secret>[A-Za-z0-9+/]{{43}}=)"
+        for name in ("cluster_key", "gossip_key", "encrypt")
+    ),
+)
+_KEY_MARKER = r"-----(BEGIN|END) [A-Z0-9 ]{0,32}PRIVATE KEY(?: BLOCK)?-----"  # RFC 7468, RFC 9580
+_KEY_LINE = r"(?<![A-Za-z0-9+/])(?=[a-z0-9+/]*[A-Z])(?:[A-Za-z0-9+/]|\\/){40,}=*"
+_MAX_KEY_LINES = 200  # an RSA key of 16,384 bits has fewer
+_MAX_OTHER_LINES = 20  # in a row, within a key: its headers, and the lines of other threads
 
 
 class Redactor:
@@ -89,10 +117,9 @@ class Redactor:
         """Return a text with `[redacted]` in place of each secret, and no command's arguments."""
         if content.isidentifier() or not content:  # as most facts are
             return content
-        return self.without_secrets(self._without_arguments(content))
-
-    def without_secrets(self, content: str) -> str:
-        """Like `text`, but keeps commands. Only this takes a short time for any long text."""
+        content = self._without_arguments(content)
+        if "PRIVATE KEY" in content:  # the pattern `pem` misses a key whose beginning is cut off
+            content = "\n".join(without_private_keys(content.split("\n")))
         for rule, pattern in _compiled_patterns():
             content = pattern.sub(functools.partial(self._replacement, rule), content)
         return content
@@ -104,6 +131,8 @@ class Redactor:
         if isinstance(value, dict):
             return {key: self.value(member) for key, member in value.items()}
         if isinstance(value, list | tuple):
+            if all(isinstance(member, str) for member in value):  # they may be the lines of a log
+                value = without_private_keys(value)
             return [self.value(member) for member in value]
         return value
 
@@ -121,15 +150,20 @@ class Redactor:
         return content
 
     def _replacement(self, rule: str, match: re.Match[str]) -> str:
-        """Return a match without its secret; `password=` stays, to show what was there."""
-        group = next((name for name in ("secret", "quoted") if match.groupdict().get(name)), 0)
-        if match[group] != REDACTED:
+        replacement = _without_secret(match)
+        if replacement != match[0]:
             self._count(rule)
-        before = match.string[match.start() : match.start(group)]
-        return before + REDACTED + match.string[match.end(group) : match.end()]
+        return replacement
 
     def _count(self, rule: str) -> None:
         self.counts[rule] = self.counts.get(rule, 0) + 1
+
+
+def _without_secret(match: re.Match[str]) -> str:
+    """Return a match without its secret; `password=` stays, to show what was there."""
+    group = next((name for name in ("secret", "quoted") if match.groupdict().get(name)), 0)
+    before = match.string[match.start() : match.start(group)]
+    return before + REDACTED + match.string[match.end(group) : match.end()]
 
 
 @functools.cache
@@ -156,6 +190,79 @@ def redact_options(value: Any, key: str = "") -> Any:
     if isinstance(value, str) and re.search(_SECRET_KEY, key):
         return REDACTED
     return value
+
+
+# -- Logs
+
+
+class LogFilter:
+    """Removes control characters and certain secrets from one log, which may arrive in parts."""
+
+    def __init__(self) -> None:
+        self._keys = _PrivateKeys()
+
+    def lines(self, lines: Sequence[str]) -> list[str]:
+        """Return the log's next lines, one for each of these. The time is linear in their size."""
+        if not lines:
+            return []
+        text = "\n".join(lines)
+        if text.count("\n") >= len(lines):
+            text = "\n".join(line.replace("\n", " ") for line in lines)
+        text = sanitize(text)
+        for pattern in _LOG_PATTERNS:
+            text = re.sub(pattern, _without_secret, text)
+        return self._keys.remove(text.split("\n"))
+
+
+def without_private_keys(lines: Sequence[str]) -> list[str]:
+    """Return the lines of a log without its private keys. Call this before filtering each line."""
+    return _PrivateKeys().remove(lines)
+
+
+class _PrivateKeys:
+    """Removes the base64 between the markers of a private key, and leaves all other text.
+
+    A logger may put a prefix before each line of a key, and other lines between them. A marker may
+    also stand alone, in an error message.
+    """
+
+    def __init__(self) -> None:
+        self._is_at_start = True
+        self._lines_left = 0  # until the key counts as ended; 0 outside of a key
+        self._last_line = ""  # a pattern for the key's last line, which is too short to recognise
+
+    def remove(self, lines: Sequence[str]) -> list[str]:
+        is_at_start, self._is_at_start = self._is_at_start, False
+        if not self._lines_left and "PRIVATE KEY" not in "".join(lines):
+            return list(lines)
+        if is_at_start:  # the last lines of a log may begin within a key
+            marker = re.search(_KEY_MARKER, "\n".join(lines[:_MAX_KEY_LINES]))
+            self._lines_left = _MAX_KEY_LINES if marker and marker[1] == "END" else 0
+        return [self._line(each) if self._lines_left or "-----" in each else each for each in lines]
+
+    def _line(self, line: str) -> str:
+        parts, start = [], 0
+        for marker in re.finditer(_KEY_MARKER, line):
+            part = line[start : marker.start()]
+            if start and self._lines_left and re.search("[A-Za-z0-9+/]{20}", part):
+                part = REDACTED  # a whole key in one line, however its newlines are escaped
+            parts += [self._part(part), marker[0]]
+            start = marker.end()
+            self._lines_left = _MAX_OTHER_LINES if marker[1] == "BEGIN" else 0
+            self._last_line = ""
+        return "".join([*parts, self._part(line[start:])])
+
+    def _part(self, text: str) -> str:
+        if not self._lines_left:
+            return text
+        if found := re.search(_KEY_LINE, text):
+            self._lines_left = _MAX_OTHER_LINES
+            if found.start() < MAX_LINE_LENGTH:  # the same prefix, with any numbers
+                prefix = r"\d+".join(map(re.escape, re.split(r"\d+", text[: found.start()])))
+                self._last_line = rf"^{prefix}(?P<secret>(?:[A-Za-z0-9+/=]|\\/)+)(?![^\"'\\])"
+            return re.sub(_KEY_LINE, REDACTED, text)
+        self._lines_left -= 1
+        return re.sub(self._last_line, _without_secret, text) if self._last_line else text
 
 
 # -- Shortening

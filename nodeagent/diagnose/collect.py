@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import without_private_keys
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import HttpResponse, Probes, Stat
 from nodeagent.machine.systemd import parse_show
@@ -266,7 +267,7 @@ class Context:
             if error.exit_status == 1 and not error.output:  # journalctl -g has found no match
                 return []
             raise
-        return output.splitlines()
+        return without_private_keys(output.splitlines())
 
 
 def retry_on_timeout(probe: Callable[..., str], *arguments: Any) -> str:

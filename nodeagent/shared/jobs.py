@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from nodeagent.core import json_records
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.redaction import redact
+from nodeagent.core.redaction import LogFilter
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import JOB_LABEL, JOB_RESULT_LABEL, SwarmService, SwarmTask
 from nodeagent.shared.backups import holds
@@ -30,12 +30,18 @@ MAX_RESTARTS = 3  # of a job whose restart policy sets no limit
 LOG_LINES = 100  # to read of each task
 MAX_LOG_CHARACTERS = 8000  # of all tasks; every listing of the services includes the label
 MAX_LOGGED_TASKS = 4
-_MAX_LINE = 1000  # searching a long line for secrets can take minutes
+_MAX_LINE = 1000  # so that one line does not take all the room
 #: A new run replaces all tasks of the last one at once, and its failure pauses nothing.
 _UPDATE_CONFIG = {"Parallelism": 0, "FailureAction": "continue", "Order": "stop-first"}
 
 #: Returns the last LOG_LINES of a task's log with their timestamps; "" if it cannot be read.
 LogReader = Callable[[SwarmTask], str]
+
+
+def log_lines(log: str) -> list[str]:
+    """Return the lines of a `LogReader`'s text as `logs` shows them, but with long ones cut."""
+    lines = LogFilter().lines(log.removesuffix("\n").split("\n") if log else [])
+    return [line if len(line) <= _MAX_LINE else f"{line[:_MAX_LINE]}…" for line in lines]
 
 
 def as_service(job: SwarmService, node_count: int = 1) -> JsonObject:
@@ -188,17 +194,20 @@ def _logs(swarm: SwarmListing, service: SwarmService, read_log: LogReader) -> tu
     tasks = sorted(tasks, key=lambda task: task.state == "complete")[:MAX_LOGGED_TASKS]
     logs = []
     for task in tasks:
-        text = _last_lines(read_log(task).splitlines(), MAX_LOG_CHARACTERS // len(tasks))
+        lines = log_lines(read_log(task))
+        kept = _last_lines(lines, MAX_LOG_CHARACTERS // len(tasks))
+        is_cut = len(kept) < len(lines) or len(lines) >= LOG_LINES
         name = f"{service.name}.{task.slot}.{task.id}"
-        logs += [JobLog(name, swarm.node_of(task).name, text)] if text else []
+        if kept:
+            logs.append(JobLog(name, swarm.node_of(task).name, "\n".join(kept), is_cut))
     return tuple(logs)
 
 
-def _last_lines(lines: Sequence[str], room: int) -> str:
+def _last_lines(lines: Sequence[str], room: int) -> list[str]:
     kept: list[str] = []
     for line in reversed(lines):
-        room -= len(line[:_MAX_LINE]) + 1
+        room -= len(line) + 1
         if room < 0:
             break
-        kept.insert(0, line[:_MAX_LINE])
-    return redact("\n".join(kept))
+        kept.insert(0, line)
+    return kept

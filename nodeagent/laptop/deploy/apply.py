@@ -25,7 +25,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.services import SwarmTask
-from nodeagent.shared import service_state
+from nodeagent.shared import jobs, service_state
 from nodeagent.shared.swarm_listing import SwarmListing
 
 PRINTED_LOG_LINES = 10
@@ -270,12 +270,11 @@ class Applier:
                 self.explain(names[0] if len(names) == 1 else self.plan.stack.name)
         for name in (name for name in logs if logs[name]):
             self.say(f"The last lines in the log of {name}:")
-            self.say("\n".join(f"  {one_line(line[:500])}" for line in logs[name]))
+            self.say("\n".join(f"  {line}" for line in logs[name]))
 
     def _last_lines(self, task: SwarmTask) -> list[str]:
         log = self.retirement.logs.get(task.id) or self.target.read_log(task.id)
-        lines = [line.partition(" ")[2] for line in log.splitlines()]
-        return redact("\n".join(lines)).splitlines()[-PRINTED_LOG_LINES:]
+        return [line.partition(" ")[2] for line in jobs.log_lines(log)[-PRINTED_LOG_LINES:]]
 
     # -- Afterwards
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 # `docker service logs` can hang if a node is down. Its own messages have no timestamp.
 LOG_SCRIPT = (
     'timeout 10 docker service logs --raw --timestamps --tail "$2" -- "$1" 2>&1'
-    " | cut -b -1000 | grep -a '^[0-9]' | sort -s -k 1,1"
+    " | cut -b -8000 | grep -a '^[0-9]' | sort -s -k 1,1"
 )
 SEND_TIMEOUT_S = 900.0
 

@@ -32,14 +32,17 @@ _Events = queue.Queue[tuple[str, Event | Exception]]
 
 
 def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
-    """Run commands concurrently, and yield each event with the name of its command.
+    """Start all commands now, and yield each event with the name of its command.
 
     The threads are daemons, so that a command that never ends does not delay the program's exit.
     """
     events: _Events = queue.Queue(MAX_QUEUED_LINES)
     for name, producer in producers.items():
         threading.Thread(target=_produce, args=(name, producer, events), daemon=True).start()
-    running = len(producers)
+    return _receive(events, len(producers))
+
+
+def _receive(events: _Events, running: int) -> Iterator[tuple[str, Event]]:
     while running:
         name, event = events.get()
         if isinstance(event, Exception) and not isinstance(event, HostError):

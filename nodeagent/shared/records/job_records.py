@@ -14,6 +14,7 @@ class JobLog:
     task: str  # the name of its container: SERVICE.SLOT.ID
     node: str
     text: str  # each line begins with its time, as with `docker logs --timestamps`
+    is_cut: bool = False  # the task has written earlier lines too
 
 
 @frozen_dataclass

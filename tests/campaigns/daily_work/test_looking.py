@@ -196,7 +196,7 @@ def test_odd_logs_do_no_harm(shop):
     assert log.replace("\n", "").isprintable()
     for name in ("plain", "terminal", "json-file", "local", "journald"):
         lines = [line for line in log.splitlines() if line.startswith(f"{stack}_{name}.1 ")]
-        assert lines[0].endswith(" ]0;titleredend"), name
+        assert lines[0].endswith(" redend"), name
         assert lines[1].endswith(f" {'x' * 40000}"), name
         assert lines[-1].endswith(" done"), name
     for command in ("ps demo", f"ps demo {stack}", "ps demo shop", "logs demo db"):

@@ -33,7 +33,10 @@ def test_text_stays_as_it_is(text: str) -> None:
     [
         pytest.param("a\x1b[31mb\x1b[0m", "ab", id="colour"),
         pytest.param("a\x1b[2J\x1b[Hb", "ab", id="clear"),
-        pytest.param("\x1b]0;title\x07a", "]0;titlea", id="title"),
+        pytest.param("\x1b]0;title\x07a", "a", id="title"),
+        pytest.param("\x1b]0;title\na", "]0;title\na", id="title-without-end"),
+        pytest.param("\x1b]8;;https://a.test\x1b\\a\x1b]8;;\x1b\\", "a", id="link"),
+        pytest.param("a\x1b(B\x1b[mb", "ab", id="character-set"),
         pytest.param("ok\rno", "okno", id="overwritten"),
         pytest.param("ab\x08\x7f", "ab", id="backspace"),
         pytest.param("a\x9b2Jb", "ab", id="c1"),
@@ -54,7 +57,7 @@ def test_no_control_character_is_missed() -> None:
             *("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"),
         )
         is_removed = sanitize(character) == ""
-        if character not in "\n\t\u061c\u200e\u200f":  # the last three are letters without width
+        if character not in "\n\t":
             assert is_removed == (is_control or is_ordering), ascii(character)
 
 

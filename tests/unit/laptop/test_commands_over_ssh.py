@@ -27,6 +27,7 @@ from nodeagent.shared.backups import backup_names
 from nodeagent.shared.reports.backup_list import ListedVolume
 from nodeagent.spec.keys import Cluster
 from tests.unit.agent.status.test_status import assert_fits
+from tests.unit.core.log_samples import KEY, ORDINARY_LINES
 from tests.unit.expect import GOLDEN
 from tests.unit.laptop.answering_machines import (
     ADDRESSES,
@@ -443,7 +444,7 @@ def test_logs_are_merged_by_time(machines: Machines, capfd: Out) -> None:
     command = f"{JOURNAL} --since=@5"
     machines.off = {"server3"}
     machines.answers[command] = RemoteResult(0, "-- No entries --\n", "")
-    server_log = "6.0 a: too old\n10.5 a: first\n  more\n30.0 a: third DB_PASS=hunter22\n"
+    server_log = "6.0 a: too old\n10.5 a: first\n  more\n30.0 a: passed=3 SWMTKN-1-a\n"
     machines.own_answers["server1", command] = RemoteResult(0, server_log, "")
     worker_log = "20.0 b: \x1b[2Jsecond\r\x9b1m\n"
     machines.own_answers["worker1", command] = RemoteResult(0, worker_log, "")
@@ -453,9 +454,17 @@ def test_logs_are_merged_by_time(machines: Machines, capfd: Out) -> None:
         "server1  Jan 01 00:00:10 a: first",
         "server1    more",
         "worker1  Jan 01 00:00:20 b: second",
-        "server1  Jan 01 00:00:30 a: third DB_PASS=[redacted]",
+        "server1  Jan 01 00:00:30 a: passed=3 [redacted]",
     ]
     assert errors.startswith("nodeagent: no log from server3: ")
+
+
+def test_the_journal_has_no_limit_and_no_private_key(machines: Machines, capfd: Out) -> None:
+    lines = [*KEY[1:], *ORDINARY_LINES, *["more"] * 100_000]
+    machines.answers[f"{JOURNAL} --since=@5"] = RemoteResult(0, "6.0 " + "\n6.0 ".join(lines), "")
+    assert main(["logs", "demo", "--since", "@5", "--node", "worker1"]) == Exit.OK
+    lines[: len(KEY) - 2] = ["[redacted]"] * (len(KEY) - 2)
+    assert capfd.readouterr().out == "".join(f"Jan 01 00:00:06 {line}\n" for line in lines)
 
 
 def test_followed_logs_begin_with_the_earlier_lines_merged(machines: Machines, capfd: Out) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
 import os
 import socketserver
@@ -17,15 +18,18 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.services import STACK_LABEL
 from tests.unit.laptop.answering_machines import ADDRESSES, NAMES_BY_LOGIN, machines
 from tests.unit.laptop.applications.swarm import Swarm
 
 __all__ = ["machines"]
 
+Message = tuple[float, int, bytes]  # of a log: its time, its stream and its text
+
 
 class Engine(socketserver.ThreadingUnixStreamServer):
-    """Its stream of events has the containers in `starting`, and then ends."""
+    """Its stream of events has the containers in `starting`, and then stays open."""
 
     daemon_threads = True
 
@@ -33,18 +37,55 @@ class Engine(socketserver.ThreadingUnixStreamServer):
         super().__init__(path, _Handler)
         self.containers: dict[str, Any] = {}
         self.starting: list[Any] = []
+        self.directory = Path(path).parent.absolute()
 
-    def add(self, task: Any, *log: tuple[float, int, bytes], **details: Any) -> Any:
-        """Add a task's container. Each message of its log has a time, a stream and a text."""
+    def add(self, task: Any, *log: Message, driver: str = "local", **details: Any) -> Any:
+        """Add a task's container, with the messages of its log."""
         labels = {
             "com.docker.swarm.task.name": f"{task['ServiceID']}.{task['Slot']}.{task['ID']}",
             STACK_LABEL: task["ServiceID"].partition("_")[0],
         }
         id_ = task["Status"]["ContainerStatus"]["ContainerID"]
-        container = {"Id": id_, "Labels": labels, "log": list(log), "NetworkSettings": {}}
+        container = {"Id": id_, "Labels": labels, "log": [], "NetworkSettings": {}}
         defaults = {"State": {"Running": False}, "Config": {"Tty": False}}
-        self.containers[id_] = container | defaults | details
-        return self.containers[id_]
+        container["HostConfig"] = {"LogConfig": {"Type": driver}}
+        container |= defaults | details
+        if driver == "json-file":
+            (self.directory / id_).mkdir()
+            container["LogPath"] = str(self.directory / id_ / "json.log")
+        write_log(container, *log)
+        self.containers[id_] = container
+        return container
+
+
+def write_log(container: Any, *log: Message) -> None:
+    container["log"] += log
+    if "LogPath" not in container:
+        return
+    with open(container["LogPath"], "a", encoding="utf-8") as file:
+        for at, stream, text in log:
+            record = {
+                "log": text.decode("utf-8", "replace"),
+                "stream": ("stdout", "stderr")[stream - 1],
+                "time": f"{_timestamp(at).rstrip('0').rstrip('.')}Z",
+            }
+            print(json.dumps(record, ensure_ascii=False, separators=(",", ":")), file=file)
+
+
+def rotate_log(container: Any, max_files: int = 10) -> None:
+    """Rotate and compress the files of json-file, as the Engine does."""
+    path = container["LogPath"]
+    for number in range(max_files - 2, 0, -1):
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(f"{path}.{number}.gz", f"{path}.{number + 1}.gz")
+    plain = Path(path).rename(f"{path}.1")
+    Path(path).touch()
+    Path(f"{path}.1.gz").write_bytes(gzip.compress(plain.read_bytes(), 1))
+    plain.unlink()
+
+
+def _timestamp(at: float) -> str:
+    return f"{datetime.fromtimestamp(at, timezone.utc):%Y-%m-%dT%H:%M:%S.%f}000"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -62,6 +103,8 @@ class _Handler(BaseHTTPRequestHandler):
             listed = [each for each in engine.containers.values() if each not in engine.starting]
             rows = [{"Id": each["Id"], "Labels": each["Labels"], "State": ""} for each in listed]
             answer = json.dumps(rows).encode()
+        elif url.path == "/_ping":
+            answer = b"OK"
         elif url.path.endswith("/json"):
             answer = json.dumps(container | {"log": None}).encode()
         elif container["log"] is None:
@@ -71,7 +114,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.end_headers()
         self.wfile.write(answer)
-        if url.path == "/events" and engine.starting:
+        if url.path == "/events":
             self.rfile.read(1)  # until the script ends
 
     def log_message(self, *_arguments: Any) -> None:
@@ -79,15 +122,15 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _log(container: Any, query: dict[str, str]) -> bytes:
-    messages = container["log"][0 if query["tail"] == "all" else -int(query["tail"]) :]
-    answer = b""
+    messages, answer = container["log"], bytearray()
+    if query["tail"] != "all":
+        messages = messages[max(len(messages) - int(query["tail"]), 0) :]
     for at, stream, text in messages:
         if at >= float(query["since"]):
-            moment = datetime.fromtimestamp(at, timezone.utc)
-            message = f"{moment:%Y-%m-%dT%H:%M:%S.%f}000Z ".encode() + text
+            message = f"{_timestamp(at)}Z ".encode() + text
             header = bytes([stream, 0, 0, 0]) + len(message).to_bytes(4, "big")
             answer += message if container["Config"]["Tty"] else header + message
-    return answer
+    return bytes(answer)
 
 
 @pytest.fixture
@@ -122,7 +165,16 @@ def engines(machines, processes, monkeypatch):
         processes.append(process)
         return process.wait()
 
+    def call(machine, script, *arguments, stdin=b"", timeout_s, answer=machines.call):
+        if b"def short_logs" not in stdin:
+            return answer(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+        place = programs.parent / NAMES_BY_LOGIN[machine]
+        command = ["sh", "-c", script]
+        output = subprocess.check_output(command, input=stdin, cwd=place, env=environment)
+        return RemoteResult(0, output.decode(), "")
+
     monkeypatch.setattr(machines, "attach", attach)
+    monkeypatch.setattr(machines, "call", call)
     with contextlib.ExitStack() as stack:
         made = {}
         for name in ADDRESSES:

@@ -59,9 +59,8 @@ def test_a_failed_job_is_retired_with_its_result_and_its_log(swarm, kind):
     assert swarm.nodes_of("shop_job") == []
     row = ps._service_row(swarm.listing, job(swarm), Ages(0))
     assert (row.state, row.reason, row.completed, row.wanted) == ("failed", "exit (1)", 0, 1)
-    request = logs.LogRequest(name="shop", node=None, since=0, max_lines=30, follows=False)
-    [(node, line)] = logs._kept_lines(select(swarm.listing, "shop"), request)
-    assert (node, line.text[:10], line.at_ns // 10**8) == ("alder", "the log of", 18934560005)
+    [log] = logs._kept_logs(select(swarm.listing, "shop"))
+    assert (log.node, log.text.partition(" ")[2][:10], log.is_cut) == ("alder", "the log of", False)
 
 
 def test_a_global_job_runs_on_each_node():
