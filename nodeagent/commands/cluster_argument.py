@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 
 CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any one identifies the directory
 
+MAX_EARLY_LOGINS = 8
+#: A `first_read` for the commands that ask which nodes there are.
+READ_CLUSTER_STATUS = (paths.RUN_NODEAGENT, "status", "--cluster", "--json")
+
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
     """Add CLUSTER, as `directory`. If it is optional and omitted, the command runs locally."""
@@ -28,11 +32,14 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
 
 
-def open_cluster(path: Path, first_read: Sequence[str] = ()) -> RemoteCluster:
+def open_cluster(
+    path: Path, first_read: Sequence[str] = (), *, needs_all: bool = False
+) -> RemoteCluster:
     """Return the cluster of this directory; raises UsageError if it lists no machines.
 
     The login to its first server begins at once, so call this before importing other modules.
-    For `first_read`, see `SshClient.prepare`.
+    If the command `needs_all` machines, the first ones are logged in to as well. For `first_read`,
+    see `SshClient.prepare`.
     """
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
@@ -48,8 +55,12 @@ def open_cluster(path: Path, first_read: Sequence[str] = ()) -> RemoteCluster:
             f"{shell_command('nodeagent', 'bootstrap', directory.path, 'MACHINES')}"
         )
     client = SshClient(directory.known_hosts_file)
-    for first_server in [each for each in machines if each.role == "server"][:1]:
+    first_server = next((each for each in machines if each.role == "server"), None)
+    if first_server:
         client.prepare(first_server.ssh, *first_read)  # most commands ask it first
+    for machine in machines[:MAX_EARLY_LOGINS] if needs_all else ():
+        if machine is not first_server:
+            client.prepare(machine.ssh)
 
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.ssh.cluster import RemoteCluster

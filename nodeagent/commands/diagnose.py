@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_installation, require_linux, seconds
 from nodeagent.commands.changes import add_like_option, read_digest
 from nodeagent.commands.cluster_argument import (
+    READ_CLUSTER_STATUS,
     add_node_option,
     check_node_option,
     is_cluster_directory,
@@ -398,9 +399,10 @@ def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
         {"--like": arguments.like, "--bundle": arguments.bundle, "--facts": arguments.facts},
         "does not work over SSH: leave out the cluster directory, and run it on the node",
     )
-    cluster = open_cluster(arguments.directory)
     if arguments.node is None:
+        cluster = open_cluster(arguments.directory, READ_CLUSTER_STATUS, needs_all=True)
         return _diagnose_cluster(arguments, cluster)
+    cluster = open_cluster(arguments.directory)
     return _diagnose_node(arguments, cluster, cluster.machine(arguments.node))
 
 

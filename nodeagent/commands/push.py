@@ -40,9 +40,10 @@ def add_to(commands: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all nodes have their settings; raises RefusedError if the push has stopped."""
+    cluster = open_cluster(arguments.directory, needs_all=not arguments.without)
+
     from nodeagent.laptop.push import push
 
-    cluster = open_cluster(arguments.directory)
     has_program = arguments.program is not None
     request = push.PushRequest(
         is_plan=arguments.plan,

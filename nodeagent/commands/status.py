@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_installation, seconds
 from nodeagent.commands.cluster_argument import (
+    READ_CLUSTER_STATUS,
     add_cluster_argument,
     add_node_option,
     check_node_option,
@@ -221,8 +222,7 @@ def _cluster_status_source() -> _StatusSource:
 
 
 def _remote_status_source(arguments: argparse.Namespace) -> _StatusSource:
-    first_read = (paths.RUN_NODEAGENT, "status", "--cluster", "--json")
-    cluster = open_cluster(arguments.directory, () if arguments.node else first_read)
+    cluster = open_cluster(arguments.directory, () if arguments.node else READ_CLUSTER_STATUS)
     from nodeagent.laptop.status import ClusterStatusReader, NodeStatusReader
 
     if arguments.node is None:

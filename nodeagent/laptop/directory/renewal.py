@@ -29,14 +29,19 @@ READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRE
 
 
 def renew_user_data(
-    directory: ClusterDirectory, installer: SshInstaller, server: Target, pki: Pki
+    directory: ClusterDirectory,
+    installer: SshInstaller,
+    server: Target,
+    pki: Pki,
+    fetched: str = "",
 ) -> str:
     """Save this server's current user-data and keys; return the user-data for servers.
 
     The user-data for servers contains everything that the workers' user-data is derived from, and
     is written last. The workers' user-data is therefore fetched only if the servers' has changed.
+    `fetched` is the user-data for servers, if the caller already has it.
     """
-    for_servers = fetch_user_data(directory, installer, server, "server")
+    for_servers = fetched or fetch_user_data(directory, installer, server, "server")
     server_file = directory.user_data_file("server")
     worker_file = directory.user_data_file("worker")
     texts = {server_file: directory.with_own_cloud_config(for_servers)}

@@ -5,6 +5,7 @@ This module has no side effects.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -195,7 +196,7 @@ class NodePlan:
 
 
 def parse_confirmed_spec(machine: Target, state: NodeState) -> Spec:
-    return spec.parse(state.confirmed_spec, f"{machine.name}:{paths.SPEC}", Spec)
+    return _parse(state.confirmed_spec, f"{machine.name}:{paths.SPEC}")
 
 
 def desired_specs(
@@ -231,7 +232,7 @@ def plan_node(
     old_text = state.confirmed_spec
     if overwrite and parse_or_none(old_text) is None:
         old_text = state.pushed_spec if base else yaml.safe_dump(spec.dump(desired))
-    old = spec.parse(old_text, f"{machine.name}:{paths.SPEC}", Spec)
+    old = _parse(old_text, f"{machine.name}:{paths.SPEC}")
     merge = _merge_specs(
         editing.flatten(base or desired),  # without a base, every difference is the node's own
         editing.flatten(old),
@@ -241,7 +242,7 @@ def plan_node(
     )
     merged_text = yaml.safe_dump(editing.nest(merge.merged))
     try:
-        new = spec.parse(merged_text, f"the new spec of {machine.name}", Spec)
+        new = _parse(merged_text, f"the new spec of {machine.name}")
     except SpecError as error:
         raise SpecError(tuple(each._replace(line=None) for each in error.problems)) from error
     new_text = old_text
@@ -250,6 +251,12 @@ def plan_node(
     return NodePlan(machine, state, old, old_text, new, new_text, merge)
 
 
+def _parse(text: str, file: str) -> Spec:
+    """Like `spec.parse`, but a valid text is parsed only once."""
+    return parse_or_none(text) or spec.parse(text, file, Spec)
+
+
+@functools.lru_cache(maxsize=16)  # most nodes have the same spec
 def parse_or_none(text: str) -> Spec | None:
     """Return the spec in this text; None if it is invalid."""
     try:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
@@ -43,7 +45,7 @@ from nodeagent.laptop.push.plan import (
 )
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, ask_in_background
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
 from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
@@ -83,6 +85,7 @@ class Rollout:
     leaving: Sequence[Target] = ()  # what `remove` is about to take out
     has_new_credentials: bool = False  # for the repository of the volumes' backups
     has_new_heartbeat: bool = False
+    user_data: Future[str] | None = None  # fetched early if no node changes
 
     @property
     def states(self) -> dict[Target, NodeState]:
@@ -238,7 +241,7 @@ class Pusher:
         outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
         in_parallel(lambda each: pushes[each].record_base(), outdated)
         if rollout.changing or not rollout.is_servers_only:
-            self.renew_user_data(plans)
+            self.renew_user_data(plans, rollout.user_data)
         if rollout.is_servers_only:
             self._report_nodes_behind(rollout)
 
@@ -279,14 +282,21 @@ class Pusher:
                 return directory.cluster_yaml().parse_for(servers_spec)
         return directory.cluster_yaml().parse({})
 
-    def renew_user_data(self, plans: Sequence[NodePlan]) -> None:
-        """Regenerate the user-data on the server with the fewest local edits."""
-        servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
-        if not servers:  # all are paused, or have invalid specs
-            return
-        server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
-        directory = self.cluster.directory
-        renewal.renew_user_data(directory, self.cluster.installer, server, self.pki)
+    def renew_user_data(self, plans: Sequence[NodePlan], early: Future[str] | None = None) -> None:
+        """Regenerate the user-data, or save the result of `_fetch_user_data_early`."""
+        server = _source_of_user_data(plans)
+        if server is not None:
+            directory, installer = self.cluster.directory, self.cluster.installer
+            fetched = early.result() if early else ""
+            renewal.renew_user_data(directory, installer, server, self.pki, fetched)
+
+    def _fetch_user_data_early(self, plans: Sequence[NodePlan]) -> Future[str] | None:
+        """Begin the slowest request of a push, unless a plan is going to change its answer."""
+        server = _source_of_user_data(plans)
+        if server is None or any(plan.has_work for plan in plans):
+            return None
+        fetch = partial(renewal.fetch_user_data, self.cluster.directory, self.cluster.installer)
+        return ask_in_background(partial(fetch, role="server"), server)
 
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""
@@ -297,17 +307,19 @@ class Pusher:
         directory.check_settings(written, self.check_strictly)
         cluster = self._with_listed_roles(written, states, request.left_out)
         desired = desired_specs(directory, cluster, self.cluster.machines)
+        plans = [
+            self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
+            for machine, state in states.items()
+        ]
+        plans = _in_order(_with_releases(plans, request))
+        user_data = None if request.is_plan else self._fetch_user_data_early(plans)
         unlisted = self._find_unlisted_nodes(states)
         has_peers = len(self.cluster.machines) + len(unlisted) > 1
-        plans = []
-        for machine, state in states.items():
-            plan = self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
-            plans.append(replace(plan, has_peers=has_peers))
-        plans = _in_order(_with_releases(plans, request))
+        plans = [replace(plan, has_peers=has_peers) for plan in plans]
         self._show(plans)
         if unlisted:
             self.cluster.say(describe_unlisted(self.cluster, unlisted, "not changed"))
-        return Rollout(written, cluster, plans, unlisted)
+        return Rollout(written, cluster, plans, unlisted, user_data=user_data)
 
     def _release_kept_lock(self, rollout: Rollout, lock: PushLock) -> None:
         """Release the lock of a push that was killed before it had left a trace on its node."""
@@ -491,6 +503,12 @@ def run(pusher: Pusher, request: PushRequest) -> int:
     if waits_for_encryption and not request.is_plan:
         return encryption.wait_until_switched(cluster)
     return Exit.OK
+
+
+def _source_of_user_data(plans: Sequence[NodePlan]) -> Target | None:
+    """Return the server with the fewest local edits; None if all are paused or have bad specs."""
+    servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
+    return min(servers, key=lambda plan: len(plan.merge.local_edits)).machine if servers else None
 
 
 def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:

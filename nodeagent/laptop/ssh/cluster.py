@@ -308,7 +308,7 @@ def first_answer(ask: Callable[[Target], T], machines: Sequence[Target]) -> tupl
     while groups or pending:
         is_head_start_over = not finished
         if groups and (is_head_start_over or not pending):
-            pending |= {_ask_in_background(ask, machine): machine for machine in groups.pop(0)}
+            pending |= {ask_in_background(ask, machine): machine for machine in groups.pop(0)}
         finished = wait(pending, HEAD_START_S, FIRST_COMPLETED).done
         for future in finished:
             machine = pending.pop(future)
@@ -340,7 +340,7 @@ def _warn_of_wrong_machines(errors: Iterable[HostError]) -> None:
             log.warning("%s", error)
 
 
-def _ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]:
+def ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]:
     """Ask in a daemon thread. A pool's threads would delay the program's exit until ssh ends."""
     future: Future[T] = Future()
 

@@ -15,7 +15,6 @@ import ctypes
 import errno
 import glob as globbing
 import http.client
-import json
 import os
 import re
 import select
@@ -26,7 +25,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import astuple
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -552,18 +550,19 @@ def _http_get(
 
 # It prints one line for each directory: the error, or nothing. For O_TMPFILE, see open(2).
 _PROBE_SCRIPT = """
-import json, os, stat, sys
+import os, stat, sys
 os.setgroups(())
-for path, uid, gid, is_written in json.loads(sys.argv[1]):
+for argument in sys.argv[1:]:
+    uid, gid, is_written, path = argument.split(":", 3)
     try:
         fd = os.open(path, os.O_PATH)
-        os.setegid(gid)
-        os.seteuid(uid)
+        os.setegid(int(gid))
+        os.seteuid(int(uid))
         if stat.S_ISSOCK(os.fstat(fd).st_mode):
             if not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True):
                 raise OSError(0, "Permission denied")
         elif os.path.isdir(fd):
-            flags = os.O_TMPFILE | os.O_WRONLY if is_written else os.O_RDONLY
+            flags = os.O_TMPFILE | os.O_WRONLY if int(is_written) else os.O_RDONLY
             with open(os.open(".", flags, 0o600, dir_fd=fd), "wb", 0) as file:
                 file.write(bytes(4096))
     except IsADirectoryError:  # it was only to be opened
@@ -578,9 +577,9 @@ for path, uid, gid, is_written in json.loads(sys.argv[1]):
 
 def _try_writes(directories: Sequence[WriteTarget], timeout_s: float) -> list[str]:
     """Return the error for each directory, or ""; the list ends at the first one that hangs."""
-    job = json.dumps([astuple(directory) for directory in directories])
+    arguments = [f"{each.uid}:{each.gid}:{each.is_written:d}:{each.path}" for each in directories]
     process = subprocess.Popen(
-        (sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT, job),
+        (sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT, *arguments),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
