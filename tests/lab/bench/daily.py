@@ -45,7 +45,8 @@ SIZES = SMALL, TENTH, LARGE = ("small", "tenth", "large")
 DOCKER, RELEASED, FIRST, NEXT = COLUMNS = ("Docker", LAST_VERSION, "first", "next")
 RATIOS = ((NEXT, DOCKER), (NEXT, RELEASED), (FIRST, RELEASED))
 ROUNDS = 5
-ROW_S = 7  # by default, a row starts no further round after this time
+#: By default, a row starts no further round after this time.
+ROW_S = {SMALL: 6, TENTH: 0, LARGE: 2}
 COMMAND_S = 90
 PROOF_S = 10  # for which `deploy` watches the tasks before it calls them up
 
@@ -267,7 +268,12 @@ def _measure_large(lab: Lab, sides: Sides, selection: Selection) -> Iterator[Tab
         if size not in selection.sizes or time.monotonic() > selection.deadline:
             continue
         count = selection.services // divisor
-        daily_clusters.grow(sides.ours, count)
+        try:
+            daily_clusters.grow(sides.ours, count)
+        except LabError as error:
+            growth.failures.append(f"The size {size}: {str(error).splitlines()[0]}")
+            yield growth
+            continue
         rows = large_rows(count, LOG_LINES // divisor)
         for delay_ms in selection.delay_ms if size == LARGE else [0]:
             about = f"In seconds, with {count} services, {count} volumes and {10 * count:,} tasks."
@@ -324,6 +330,8 @@ def take_turns(
                     laptop = replace(side.laptop, network=network)
                     laptop.typed_before = f"export XDG_RUNTIME_DIR={runtime}\n"
                     try:
+                        if column == NEXT and FIRST not in turns:
+                            laptop.must("nodeagent logs demo >/dev/null")  # logs in to each node
                         usage = _turn(row, column, replace(side, laptop=laptop), left_s)
                     except (LabError, AssertionError) as error:
                         print(error, file=sys.stderr)
@@ -335,7 +343,7 @@ def take_turns(
                     else:
                         _add(table, row, column, usage.clock_s)
                         yield row, usage if column == NEXT else None
-            if not selection.rounds and time.monotonic() - began > ROW_S:
+            if not selection.rounds and time.monotonic() - began > ROW_S[size]:
                 break
 
 
@@ -346,8 +354,8 @@ def _turns(row: Row, sides: Sides, size: str) -> dict[str, Side]:
         turns[DOCKER] = sides.compose if COMPOSE in row.docker else sides.ours
     if size == SMALL:
         turns[RELEASED] = sides.released
-    if row.is_repeatable:
-        turns[FIRST] = sides.ours
+        if row.is_repeatable:
+            turns[FIRST] = sides.ours
     return {**turns, NEXT: sides.ours}
 
 
@@ -356,10 +364,8 @@ def _turn(row: Row, column: str, side: Side, timeout_s: float) -> Usage:
     command = row.docker if column == DOCKER else row.ours
     stopwatch = shlex.join(["bash", "-c", STOPWATCH, "bash", f"{timeout_s:.0f}", command])
     (side.laptop.home / "usage").unlink(missing_ok=True)
+    before_s = _processor_s(side)
     with contextlib.redirect_stdout(None):
-        if column == NEXT and not row.is_repeatable:
-            side.laptop.must("nodeagent logs demo --lines 1")  # it logs in to each node
-        before_s = _processor_s(side)
         code, began, ended, *used = map(float, side.laptop.must(stopwatch).split()[:-2])
     machines_s = _processor_s(side) - before_s
     out, err = side.laptop.home / "out", side.laptop.home / "err"

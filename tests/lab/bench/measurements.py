@@ -35,7 +35,7 @@ sudo make bench PARTS=daily ROWS="ps logs" SIZES=small DELAY=50 ROUNDS=9
 METHODS = {
     DAILY: """\
 The programs take turns, and a time counts only if the command had its effect. Commands that \
-change nothing are repeated for 7 s, at most five times. The others run once.
+change nothing are repeated for a few seconds, at most five times. The others run once.
 
 | column | what is timed |
 |---|---|
