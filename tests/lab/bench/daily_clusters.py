@@ -174,11 +174,12 @@ def write_stack(side: Side) -> None:
 def grow(side: Side, count: int) -> None:
     """Write LARGE_STACK's file with this many services, and create its volumes and pending tasks.
 
-    Its services have no replicas, since a small computer cannot run that many containers.
+    A small computer cannot run that many containers, so only the last service has a replica.
+    `rollback` does not return to a release in which nothing runs.
     """
     names = [f"v{number}" for number in range(count)]
     services = {
-        f"s{number}": {**_service(number, replicas=0), "volumes": [f"{name}:/data"]}
+        f"s{number}": {**_service(number, int(number == count - 1)), "volumes": [f"{name}:/data"]}
         for number, name in enumerate(names)
     }
     _write(side, LARGE_STACK, {"services": services, "volumes": dict.fromkeys(names)})

@@ -62,10 +62,10 @@ ten seconds before it [calls them up](service-failures.md#when-a-service-is-up),
 does not do, so those rows are repeated without that time.
 
 The large cluster has the same machines, which cannot run thousands of containers. Each service of \
-its stack has a volume and no replicas. The tasks belong to further services, and are all pending, \
-so `diagnose` reports a fault. Three tenths of them belong to one service with 100 variables. The \
-column `tenth` is for a tenth of the services, volumes, tasks and log lines. The nodes' processor \
-time includes their background work.
+its stack has a volume, and only one has a replica. The other tasks belong to further services, \
+and are pending, so `diagnose` reports a fault. Three tenths of them belong to one service with \
+100 variables. The column `tenth` is for a tenth of the services, volumes, tasks and log lines. \
+The nodes' processor time includes their background work.
 """,
     WAITS: """\
 Four machines without Docker become three managers and a worker, using packages from a local \
