@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from typing import Any
 from urllib.parse import quote
 
@@ -44,6 +44,7 @@ from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION
+from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import has_data
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
@@ -63,7 +64,7 @@ TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks?filters={_WANTED}"
 ALL_TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks"
 SWARM_SERVICES_URL = f"unix:{paths.ENGINE_SOCKET}:/services"
 TIMEOUT_S = 1.0  # for each request
-LIST_TIMEOUT_S = 5.0  # for lists that grow with the Swarm, once it has shown that it has a leader
+LIST_TIMEOUT_S = 10.0  # for lists that grow with the Swarm, once it has shown that it has a leader
 MAX_CHARACTERS = 20  # of a role, a version and a build
 MAX_REPORT_LENGTH = 4096  # Consul truncates a TTL check's output to this, but not other output
 # What Consul puts before the output of a check whose last report is too old.
@@ -79,6 +80,8 @@ class ManagerView:
     leader: str = ""  # its name
     availability: Mapping[str, str] = field(default_factory=dict)  # active | pause | drain
     running_tasks: Mapping[str, int] = field(default_factory=dict)
+    #: Unless a service has data, it lacks the tasks that have ended.
+    listing: SwarmListing | None = None
 
 
 def read(probes: Probes) -> JsonObject:
@@ -104,7 +107,7 @@ def read(probes: Probes) -> JsonObject:
             f"Consul does not report the nodes' states: {error.cause}; sudo nodeagent diagnose"
         )
     else:
-        manager_view = _ask_manager(probes, TIMEOUT_S)
+        manager_view = _ask_manager(probes)
         nodes = _node_entries(_alive_by_name(members, gossip), agents, engines, manager_view)
         swarm = _swarm_entry(managers, manager_view.leader)
         consul_leader = _consul_leader(probes, nodes) if has_leader else ""
@@ -120,7 +123,7 @@ def read(probes: Probes) -> JsonObject:
         "backups": one_line_each(_backup_summary(probes)),
         "encryption": encryption_records.read_phase(probes),
         "heartbeat": one_line_each(_heartbeat(probes)),
-        "data_faults": one_line_each(_data_faults(probes)) if manager_view.leader else None,
+        "data_faults": one_line_each(_data_faults(probes, manager_view.listing)),
         "maintenance": one_line_each(_maintenance(probes)) if consul_leader else None,
     }
 
@@ -132,26 +135,22 @@ def _keys_and_token(probes: Probes) -> tuple[KvKeys, dict[str, str]]:
     return keys_of(cluster), {"X-Consul-Token": token}
 
 
-def _data_faults(probes: Probes) -> list[JsonObject] | None:
-    """On a manager, return all faults of the data; None if they cannot be determined."""
+def _data_faults(probes: Probes, swarm: SwarmListing | None) -> list[JsonObject] | None:
+    """Return all faults of the data; None if they cannot be determined."""
+    if swarm is None:
+        return None
+    if not any(map(has_data, swarm.services)):
+        return []
     try:
-        services = [
-            SwarmService(each) for each in _list(probes, SWARM_SERVICES_URL, LIST_TIMEOUT_S)
-        ]
-        if not any(map(has_data, services)):
-            return []
-        tasks = [SwarmTask(each) for each in _list(probes, ALL_TASKS_URL, LIST_TIMEOUT_S)]
-        nodes = [SwarmNode.from_api(each) for each in _list(probes, NODES_URL, TIMEOUT_S)]
         keys, headers = _keys_and_token(probes)
         answer = probes.get(f"{CONSUL_API}/kv/{keys.prefix}?recurse&stale", headers, LIST_TIMEOUT_S)
         entries = {each["Key"]: Entry.from_api(each) for each in answer.body}
     except (HostError, OSError, ValueError, KeyError, TypeError):
         return None
-    from nodeagent.shared.swarm_listing import SwarmListing
     from nodeagent.shared.volumes.locations import Locations
     from nodeagent.shared.volumes.problems import find_problems
 
-    locations = Locations(SwarmListing(services, tasks, nodes), keys, entries)
+    locations = Locations(swarm, keys, entries)
     return [
         {
             "kind": each.kind,
@@ -409,21 +408,27 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
     return "waiting", report
 
 
-def _ask_manager(probes: Probes, timeout_s: float) -> ManagerView:
+def _ask_manager(probes: Probes) -> ManagerView:
     """Ask the local Engine. The view is empty on a worker, without a quorum, or without access."""
     try:
         # A connection to its socket would start an Engine that is stopped.
         probes.run("systemctl", "is-active", "--quiet", paths.ENGINE_UNIT)
-        nodes = [SwarmNode.from_api(entry) for entry in _list(probes, NODES_URL, timeout_s)]
-        tasks = [SwarmTask(entry) for entry in _list(probes, TASKS_URL, LIST_TIMEOUT_S)]
+        nodes = [SwarmNode.from_api(entry) for entry in _list(probes, NODES_URL, TIMEOUT_S)]
     except (HostError, PermissionError):
         return ManagerView()
-    counts = Counter(task.node_id for task in tasks if task.is_running)
-    return ManagerView(
+    view = ManagerView(
         leader=next((node.name for node in nodes if node.is_leader), ""),
         availability={node.id: node.availability for node in nodes},
-        running_tasks={node.id: counts[node.id] for node in nodes},
     )
+    try:
+        services = list(map(SwarmService, _list(probes, SWARM_SERVICES_URL, LIST_TIMEOUT_S)))
+        url = ALL_TASKS_URL if any(map(has_data, services)) else TASKS_URL
+        tasks = list(map(SwarmTask, _list(probes, url, LIST_TIMEOUT_S)))
+    except HostError:
+        return view
+    counts = Counter(task.node_id for task in tasks if task.is_running)
+    running_tasks = {node.id: counts[node.id] for node in nodes}
+    return replace(view, running_tasks=running_tasks, listing=SwarmListing(services, tasks, nodes))
 
 
 def _list(probes: Probes, url: str, timeout_s: float) -> list[JsonObject]:

@@ -99,6 +99,7 @@ def on_a_manager(asked: FakeProbes) -> FakeProbes:
     asked.commands["systemctl", "is-active"] = ""
     asked.answers[cluster_status.NODES_URL] = HttpResponse(200, {}, nodes)
     asked.answers[cluster_status.TASKS_URL] = HttpResponse(200, {}, tasks)
+    asked.answers[cluster_status.SWARM_SERVICES_URL] = HttpResponse(200, {}, [])
     return asked
 
 
