@@ -33,13 +33,18 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
 
 
 def open_cluster(
-    path: Path, first_read: Sequence[str] = (), *, needs_all: bool = False
+    path: Path,
+    first_read: Sequence[str] = (),
+    *,
+    needs_all: bool = False,
+    may_ask_nodes: bool = False,
 ) -> RemoteCluster:
     """Return the cluster of this directory; raises UsageError if it lists no machines.
 
     The login to its first server begins at once, so call this before importing other modules.
     If the command `needs_all` machines, the first ones are logged in to as well. For `first_read`,
     see `SshClient.prepare`.
+    With `may_ask_nodes`, Python starts on the machines to which a connection is still open.
     """
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
@@ -58,9 +63,9 @@ def open_cluster(
     first_server = next((each for each in machines if each.role == "server"), None)
     if first_server:
         client.prepare(first_server.ssh, *first_read)  # most commands ask it first
-    for machine in machines[:MAX_EARLY_LOGINS] if needs_all else ():
+    for machine in machines[:MAX_EARLY_LOGINS] if needs_all or may_ask_nodes else ():
         if machine is not first_server:
-            client.prepare(machine.ssh)
+            client.prepare(machine.ssh, may_log_in=needs_all)
 
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.ssh.cluster import RemoteCluster

@@ -98,7 +98,7 @@ def run(arguments: argparse.Namespace) -> int:
 
         print(override_file(_read_project(arguments), str(arguments.directory)), end="")
         return Exit.OK
-    cluster = open_cluster(arguments.directory)
+    cluster = open_cluster(arguments.directory, may_ask_nodes=True)
     from nodeagent.laptop.deploy.translate.stack import translate
 
     project = _read_project(arguments)

@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.list:
         given = {"--to": arguments.to is not None, "--plan": arguments.plan}
         refuse_options(given, "cannot be combined with --list")
-    cluster = open_cluster(arguments.directory)
+    cluster = open_cluster(arguments.directory, may_ask_nodes=not arguments.list)
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.laptop.deploy import rollback
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest

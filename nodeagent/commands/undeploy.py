@@ -25,7 +25,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    cluster = open_cluster(arguments.directory)
+    cluster = open_cluster(arguments.directory, may_ask_nodes=True)
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.deploy.undeploy import Undeployment
     from nodeagent.laptop.services import find_manager

@@ -276,6 +276,23 @@ def test_a_first_read_is_started_early_and_runs_once(owner: Owner, known_key: Pa
         assert [client.run(HERE, script, timeout_s=30) for _ in range(2)] == ["1\n", "2\n"]
 
 
+def test_a_machine_that_may_not_be_needed_is_prepared_only_on_an_open_connection(
+    owner: Owner, known_key: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_prepared() -> bool:
+        client = SshClient(owner.cluster_hosts)
+        with monkeypatch.context() as patch:
+            patch.setattr("threading.Thread.start", lambda thread: thread.run())
+            client.prepare(HERE, may_log_in=False)
+        return client._connection(HERE).take_interpreter() is not None
+
+    with owner.machine(known_key):
+        assert not is_prepared()
+        next_command(owner)
+        assert is_prepared()
+        assert logins(owner) == 1
+
+
 def test_a_directory_that_others_can_enter_gets_no_socket(owner: Owner) -> None:
     directory = Path(os.environ["XDG_RUNTIME_DIR"], "nodeagent-ssh")
     directory.mkdir()

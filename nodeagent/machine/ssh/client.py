@@ -223,14 +223,14 @@ class SshClient:
         self._connections: dict[str, Connection] = {}
         self._locks: dict[str, threading.RLock] = {}
 
-    def prepare(self, machine: str, *first_read: str) -> None:
+    def prepare(self, machine: str, *first_read: str, may_log_in: bool = True) -> None:
         """Begin to log in, and to start Python there, while the caller is still loading.
 
         `first_read` is a slow script with its arguments, which changes and reveals nothing. It is
         started now if there is a connection, and the first `call` of it returns its result.
 
-        This does nothing if the host key is new, which has to be reported. The first command
-        reports any error.
+        This does nothing if the host key is new, which has to be reported, or if it would need a
+        login that is not wanted. The first command reports any error.
         """
 
         def start() -> None:
@@ -241,7 +241,8 @@ class SshClient:
                 if first_read and connection.is_unconfirmed:
                     command = self._ssh_command(machine, first_read[0], first_read[1:])
                     connection.started[first_read] = pipes.PipedProgram(command)
-                connection.keep(self._new_interpreter(machine))
+                if may_log_in or connection.is_unconfirmed:
+                    connection.keep(self._new_interpreter(machine))
 
         threading.Thread(target=start, daemon=True).start()
 

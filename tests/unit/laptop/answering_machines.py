@@ -102,7 +102,7 @@ class Machines:
         self.sessions.append((NAMES_BY_LOGIN[machine], arguments))
         return 42
 
-    def prepare(self, *_arguments: str) -> None:
+    def prepare(self, *_arguments: str, **_options: bool) -> None:
         pass
 
     def known_host_key(self, machine: str) -> str:

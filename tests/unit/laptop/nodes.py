@@ -171,7 +171,7 @@ class Shell:
         node.lock_file = name
         return session
 
-    def prepare(self, *_arguments: str) -> None:
+    def prepare(self, *_arguments: str, **_options: bool) -> None:
         pass
 
     def known_host_key(self, machine: str) -> str:

@@ -101,7 +101,7 @@ class FakeShell:
     probed: list[str] = field(default_factory=list)
     probes: list[ProbeSession] = field(default_factory=list)  # that run now
 
-    def prepare(self, *_arguments: str) -> None:
+    def prepare(self, *_arguments: str, **_options: bool) -> None:
         pass
 
     def known_host_key(self, machine: str) -> str:
