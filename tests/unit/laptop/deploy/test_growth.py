@@ -199,12 +199,6 @@ def peak_bytes(work: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-def costs(work: Callable[[], object]) -> tuple[int, int]:
-    """A run may also import modules, or rebuild Python's table of interned strings."""
-    memory = min(peak_bytes(work) for _ in range(3))
-    return executed_lines(work), memory
-
-
 STAGES = [translation, first_plan, plan_of_an_update, plan_of_a_rename, plan_of_a_takeover]
 STAGES += [unchanged_deployment, plan_of_the_removal]
 CASES = [(stage, shape) for stage in STAGES for shape in SHAPES]
@@ -214,7 +208,13 @@ CASES += [(fixes, shape) for shape in FOR_COMPOSE]
 @pytest.mark.parametrize(("stage", "shape"), CASES)
 def test_the_costs_grow_linearly(stage, shape, tmp_path):
     make = (SHAPES | FOR_COMPOSE)[shape]
-    small, large = (costs(stage(make(count), tmp_path)) for count in (SMALL, LARGE))
-    work, memory = large[0] / small[0], large[1] / small[1]
+    small = stage(make(SMALL), tmp_path)
+    small()  # for imports and caches
+    small_lines, small_bytes = executed_lines(small), peak_bytes(small)
+    large = stage(make(LARGE), tmp_path)
+    large()
+    work, memory = executed_lines(large) / small_lines, peak_bytes(large) / small_bytes
+    if memory > MAX_RATIO:  # now and then, Python rebuilds its table of interned strings
+        memory = peak_bytes(large) / small_bytes
     print(f"{stage.__name__}, {shape}: {work:.1f} times the work, {memory:.1f} times the memory")
     assert max(work, memory) <= MAX_RATIO
