@@ -23,8 +23,11 @@ from nodeagent.machine.ssh.remote_programs import (
 
 
 def node_state() -> "dict[str, Any]":
-    """Return the fields of `NodeState`, for `push`, `remove` and `uninstall`."""
-    version = start_program(paths.LAUNCHER, "--version")
+    """Return the fields of `NodeState`, for `push`, `remove` and `uninstall`.
+
+    `version_line` costs another start of Python, so it is filled only for the argument `--version`.
+    """
+    version = start_program(paths.LAUNCHER, "--version") if "--version" in sys.argv else None
     status = start_program(paths.LAUNCHER, "status", "--json")
     info = ask_running_engine("/info") or {}
     return {
@@ -43,7 +46,7 @@ def node_state() -> "dict[str, Any]":
         "backup_bytes": sum(map(file_size, glob.glob(f"{paths.BACKUPS}/*.backup"))),
         "release": read_text(paths.RELEASE_DIGEST).strip(),
         "old_release": read_text(paths.PUSH_OLD_RELEASE).strip(),
-        "version_line": version.communicate()[0],
+        "version_line": version.communicate()[0] if version else "",
         "status_json": status.communicate()[0],
         "adoption_json": read_text(paths.ADOPTED),
         "is_paused": os.path.exists(paths.PAUSED),

@@ -301,7 +301,12 @@ class Pusher:
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""
         directory = self.cluster.directory
-        states = node_state.read_required_states(self.cluster, request.left_out, needs_server=True)
+        states = node_state.read_required_states(
+            self.cluster,
+            request.left_out,
+            needs_server=True,
+            with_version=bool(request.find_release),
+        )
         states = self._keep_nodes(states)
         written = self.read_cluster_yaml(states)
         directory.check_settings(written, self.check_strictly)

@@ -41,7 +41,7 @@ class NodeState:
     backup_bytes: int = 0
     release: str = ""  # the digest of the installed release's file
     old_release: str = ""
-    version_line: str = ""  # what `nodeagent --version` prints
+    version_line: str = ""  # what `nodeagent --version` prints, if it was read `with_version`
     status_json: str = ""
     adoption_json: str = ""
     is_paused: bool = False
@@ -102,15 +102,15 @@ def spec_digest(text: str) -> str:
 
 
 def read_states(
-    cluster: RemoteCluster, machines: Sequence[Target]
+    cluster: RemoteCluster, machines: Sequence[Target], *, with_version: bool = False
 ) -> dict[Target, NodeState | HostError]:
     """Return the state of each of these machines, or the error that prevented reading it.
 
     Prints a notice for each node that an interrupted command has left drained.
     """
-
+    options = ["--version"] if with_version else []
     answers = cluster.on_each(
-        lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState), machines
+        lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState, *options), machines
     )
     for machine, answer in answers.items():
         if isinstance(answer, NodeState) and answer.is_drained_by_push:
@@ -136,7 +136,11 @@ def describe_drained(cluster: RemoteCluster, machine: Target, state: NodeState) 
 
 
 def read_required_states(
-    cluster: RemoteCluster, left_out: Sequence[str], *, needs_server: bool = False
+    cluster: RemoteCluster,
+    left_out: Sequence[str],
+    *,
+    needs_server: bool = False,
+    with_version: bool = False,
 ) -> dict[Target, NodeState]:
     """Return the states of all machines except `left_out`; raises RefusedError if one fails.
 
@@ -146,7 +150,7 @@ def read_required_states(
     machines = [machine for machine in cluster.machines if machine not in excluded]
     states = {}
     errors = {}
-    for machine, answer in read_states(cluster, machines).items():
+    for machine, answer in read_states(cluster, machines, with_version=with_version).items():
         if isinstance(answer, WrongMachine):
             raise answer
         if isinstance(answer, HostError):

@@ -210,7 +210,7 @@ class Shell:
         answers: dict[str, Callable[[], str]] = {
             shell.IDENTITY_SCRIPT: node.identity,
             machine_facts.INSPECT_SCRIPT: node.facts,
-            node_state.INSPECT_SCRIPT: node.state,
+            node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
             SWARM_SCRIPT: lambda: self._swarm_listing(node),
             consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
             RUN_NODEAGENT: self.model.cluster_status,
@@ -462,3 +462,10 @@ class Laptop:
 
     def remove(self, name: str, **options: Any) -> None:
         remove.remove_machine(self.pusher, remove.RemoveRequest(name, **options))
+
+
+def _without_unasked(state: str, arguments: tuple[str, ...]) -> str:
+    """A node reports its version only on request."""
+    if "--version" in arguments:
+        return state
+    return json.dumps(json.loads(state) | {"version_line": ""})
