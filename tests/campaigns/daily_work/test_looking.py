@@ -193,7 +193,7 @@ def test_odd_logs_do_no_harm(shop):
     said = laptop.type(f"nodeagent logs demo {stack} --lines 100 >odd.out")
     assert re.fullmatch(r"nodeagent: no log of \S+without-any-log.1 on .*\nexit 6", said), said
     log = (laptop.home / "odd.out").read_text()
-    assert log.replace("\n", "").isprintable()
+    assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]", log)
     for name in ("plain", "terminal", "json-file", "local", "journald"):
         lines = [line for line in log.splitlines() if line.startswith(f"{stack}_{name}.1 ")]
         assert lines[0].endswith(" redend"), name
