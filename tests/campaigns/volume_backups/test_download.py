@@ -35,8 +35,8 @@ DOWNLOAD = "nodeagent restore demo volume/notes --download"
 @pytest.mark.parametrize("suite", ["bullseye", "sid"], ids=["oldest", "newest"])
 def test_a_download_equals_what_was_backed_up(node: Node, suite: str) -> None:
     laptop = node.owner.laptop
+    node.use_restic_of(suite)  # first, because it decides the repositories' format
     node.configure(repository=f"{ADDRESS}/{suite}")
-    node.use_restic_of(suite)
     node.sh(
         "mkdir -p /srv/site; echo page >/srv/site/index; echo setting >/srv/site.conf; "
         f"{volumes.CREATE} --name notes --stop-signal KILL --mount src=notes,dst=/data "
