@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,9 +17,13 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
-CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any one identifies the directory
+#: Any one identifies the directory.
+CLUSTER_FILES = (paths.MACHINES_NAME, "cluster.yaml", "secrets.json")
 
 MAX_EARLY_LOGINS = 8
+# The login and the role in a row of machines.txt as nodeagent writes it. They only tell where to
+# log in early, because loading the real parser takes as long as starting Python on a node.
+_TABLE_ROW = re.compile(r"(?m)^\w\S* +(\w[\w.@:\[\]-]*) +\S+ +(server|worker)$")
 #: A `first_read` for the commands that ask which nodes there are.
 READ_CLUSTER_STATUS = (paths.RUN_NODEAGENT, "status", "--cluster", "--json")
 
@@ -42,16 +47,29 @@ def open_cluster(
     """Return the cluster of this directory; raises UsageError if it lists no machines.
 
     The login to its first server begins at once, so call this before importing other modules.
-    If the command `needs_all` machines, the first ones are logged in to as well. For `first_read`,
+    If the command `needs_all` machines, the first ones are logged in to as well. With
+    `may_ask_nodes`, Python starts on those to which a connection is still open. For `first_read`,
     see `SshClient.prepare`.
-    With `may_ask_nodes`, Python starts on the machines to which a connection is still open.
     """
-    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.ssh.client import SshClient
 
     if not path.is_dir():
         raise UsageError(f"there is no directory {path}: specify the one that bootstrap created")
+    client = SshClient(path / paths.KNOWN_HOSTS_NAME)
+    rows = _TABLE_ROW.findall(LocalFiles().read(path / paths.MACHINES_NAME) or "")
+    first_server = next((login for login, role in rows if role == "server"), None)
+    if first_server:
+        client.prepare(first_server, *first_read)  # most commands ask it first
+    for login, _ in rows[:MAX_EARLY_LOGINS] if needs_all or may_ask_nodes else ():
+        if login != first_server:
+            client.prepare(login, may_log_in=needs_all)
+
+    from nodeagent.commands.messages import say, say_on_stderr
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+    from nodeagent.machine.clock import SystemClock
+
     directory = ClusterDirectory(path, LocalFiles())
     machines = directory.machines()
     if not machines:
@@ -59,18 +77,6 @@ def open_cluster(
             f"{path} has no list of machines; this adds the list, without changing running nodes: "
             f"{shell_command('nodeagent', 'bootstrap', directory.path, 'MACHINES')}"
         )
-    client = SshClient(directory.known_hosts_file)
-    first_server = next((each for each in machines if each.role == "server"), None)
-    if first_server:
-        client.prepare(first_server.ssh, *first_read)  # most commands ask it first
-    for machine in machines[:MAX_EARLY_LOGINS] if needs_all or may_ask_nodes else ():
-        if machine is not first_server:
-            client.prepare(machine.ssh, may_log_in=needs_all)
-
-    from nodeagent.commands.messages import say, say_on_stderr
-    from nodeagent.laptop.ssh.cluster import RemoteCluster
-    from nodeagent.machine.clock import SystemClock
-
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
 
 

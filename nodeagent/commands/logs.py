@@ -127,7 +127,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _show_application(arguments: argparse.Namespace) -> int:
-    cluster = open_cluster(arguments.directory)
+    cluster = open_cluster(arguments.directory, may_ask_nodes=arguments.node is None)
     from nodeagent.laptop.applications import logs
     from nodeagent.machine.standard_streams import raise_if_output_is_closed
 

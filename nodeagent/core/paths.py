@@ -298,3 +298,8 @@ def is_marker(path: Path) -> bool:
 def release(sha256: str) -> Path:
     """Return where a release's file is kept; the script in user-data uses the same name."""
     return RELEASES / f"nodeagent-{sha256[:12]}.pyz"
+
+
+# In a cluster directory, on the user's computer.
+MACHINES_NAME = "machines.txt"
+KNOWN_HOSTS_NAME = "known_hosts"

@@ -18,6 +18,7 @@ from typing import Any
 
 import yaml
 
+from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -163,7 +164,7 @@ class ClusterDirectory:
 
     @property
     def machines_file(self) -> Path:
-        return self.path / "machines.txt"
+        return self.path / paths.MACHINES_NAME
 
     @property
     def secrets_file(self) -> Path:
@@ -171,7 +172,7 @@ class ClusterDirectory:
 
     @property
     def known_hosts_file(self) -> Path:
-        return self.path / "known_hosts"
+        return self.path / paths.KNOWN_HOSTS_NAME
 
     @property
     def fingerprints_file(self) -> Path:

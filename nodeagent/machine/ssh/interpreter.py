@@ -1,8 +1,8 @@
 """Runs several Python scripts on a machine through one SSH session, one after another.
 
 `python3 -` in a new session takes two round trips, and starts ssh, a shell and Python. Here a
-script takes one round trip and a fork. Each script still has a process of its own, and behaves as
-under `python3 -`. The session ends with the command on the user's computer, or when it is idle.
+script takes one round trip and a fork. Each script still has a process of its own, which ends with
+its main thread. The session ends with the command on the user's computer, or when it is idle.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ while True:
 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 sys.argv = ["-"] + arguments
 exec(compile(source, "<stdin>", "exec"), dict(__name__="__main__"))
+sys.stdout.flush()
+os._exit(0)
 """
 #: The shell script and the argument that start the machine's end.
 START = ('exec python3 -c "$1"', _SERVER)

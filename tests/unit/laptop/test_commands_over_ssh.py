@@ -507,3 +507,11 @@ def test_on_a_node_journalctl_is_run(
     monkeypatch.setenv("PATH", str(tmp_path))
     assert main(["logs", "--unit", "docker"]) == Exit.OK
     assert capfd.readouterr().out == "Jan 01 00:01:00 --unit=docker.service\n"
+
+
+def test_the_login_to_the_first_server_begins_early(machines, monkeypatch):
+    prepared = []
+    monkeypatch.setattr(machines, "prepare", lambda login, *_, **__: prepared.append(login))
+    cluster = open_cluster(Path("demo"), needs_all=True)
+    assert prepared[0] == cluster.servers[0].ssh
+    assert sorted(prepared) == sorted(each.ssh for each in cluster.machines)
