@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from typing import Any, ClassVar, TextIO, cast
 
 from nodeagent.commands.command_table import CHANGING_COMMANDS
-from nodeagent.commands.parser import make_parser, with_current_command
+from nodeagent.commands.parser import make_parser
 from nodeagent.commands.relay import find_relay
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, NodeagentError
@@ -86,7 +86,6 @@ def _wrap_errors(text: str, columns: int) -> str:
 
 def _run(argv: Sequence[str]) -> int:
     """Parse the command line, set up the log and call the command's function."""
-    argv = with_current_command(argv)
     is_changing = False
     with contextlib.ExitStack() as stack:
         try:

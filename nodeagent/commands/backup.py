@@ -20,10 +20,8 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
-from nodeagent.commands.messages import say
-from nodeagent.commands.parser import FormerOption, add_command
+from nodeagent.commands.parser import add_command
 from nodeagent.core import json_records, paths
-from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -36,11 +34,8 @@ NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to e
 RETRY_S = 0.2
 # argparse before Python 3.13 cannot wrap a group of options.
 USAGE = """\
-%(prog)s [-h] [--secrets FILE]
-                        [--now | --restore-object KIND/NAME | --unpack DIR |
-                         --download DIR | --json] [--node NAME] [--from NAME]
-                        [--at TIME] [CLUSTER] [FILE]"""
-VOLUME = "volume"  # a KIND of --restore-object
+%(prog)s [-h] [--now | --unpack DIR | --download DIR | --json]
+                        [--secrets FILE] [CLUSTER] [FILE]"""
 
 
 def add_to(commands: Any) -> None:
@@ -52,18 +47,11 @@ def add_to(commands: Any) -> None:
     )
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
-    parser.set_defaults(
-        only_reads=lambda given: (
-            not (given.now or given.restore_object or given.download or given.unpack)
-        )
-    )
+    parser.set_defaults(only_reads=lambda given: not (given.now or given.download or given.unpack))
     actions.add_argument(
         "--now", action="store_true", help="take a backup on a server now, and send it"
     )
-    about = "the same as `nodeagent restore KIND/NAME`; with FILE, take the object from that backup"
-    actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
     parser.usage = USAGE
-    parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
     about = "extract the files of backups.before into DIR, from FILE or from the newest backup"
     actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
     about = "with CLUSTER: download FILE, or the newest backup, into DIR"
@@ -71,12 +59,6 @@ def add_to(commands: Any) -> None:
     actions.add_argument("--json", action="store_true", help="print the list as JSON")
     about = "the cluster's secrets.json, needed to decrypt FILE on a machine that is not a server"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
-    about = "restore the volume on this node (default: the node where it was backed up)"
-    parser.add_argument("--node", metavar="NAME", default="", help=about)
-    about = "restore the volume from the backups of this node or repository"
-    parser.add_argument("--from", metavar="NAME", default="", dest="source", help=about)
-    about = "restore the volume's latest backup up to this date or time, in UTC"
-    parser.add_argument("--at", metavar="TIME", default="", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -84,18 +66,11 @@ def run(arguments: argparse.Namespace) -> int:
     _assign_single_word(arguments)
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
-    kind, name = _parse_object(arguments.restore_object)
-    if kind == VOLUME and (arguments.file is not None or arguments.secrets_file is not None):
-        raise UsageError("a volume comes from restic: leave out FILE and --secrets")
-    if kind != VOLUME and (arguments.node or arguments.source or arguments.at):
-        raise UsageError("--node, --from and --at are for --restore-object volume/NAME")
     if arguments.directory is not None:
-        return _run_over_ssh(arguments, kind)
+        return _run_over_ssh(arguments)
     if arguments.download is not None:
         raise UsageError("--download needs the cluster directory: specify it before the option")
-    if arguments.restore_object is not None:
-        _restore_object(arguments, kind, name)
-    elif arguments.file is not None or arguments.unpack is not None:
+    if arguments.file is not None or arguments.unpack is not None:
         _show_backup(arguments)
     elif arguments.now:
         _take_now()
@@ -118,9 +93,9 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
     arguments.directory, arguments.file = None, word
 
 
-def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
+def _run_over_ssh(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop import backup
-    from nodeagent.laptop.ssh.cluster import follow_command, run_command, say_output
+    from nodeagent.laptop.ssh.cluster import run_command, say_output
     from nodeagent.laptop.status import find_server
 
     refuse_options(
@@ -139,12 +114,6 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
         _say_volumes(listing)
         return Exit.OK
     words = [str(paths.BACKUPS / name)] if name else []
-    if arguments.restore_object is not None:
-        words.append(f"--bring-back={arguments.restore_object}")  # the name that all releases know
-    if kind in (VOLUME, "service"):  # these take long, and can be refused in several lines
-        options = {"--node": arguments.node, "--from": arguments.source, "--at": arguments.at}
-        words += [f"{option}={value}" for option, value in options.items() if value]
-        return follow_command(cluster, find_server(cluster)[0], "backup", *words)
     if arguments.now:
         words.append("--now")
     if words:
@@ -233,7 +202,8 @@ def _show_backup(arguments: argparse.Namespace) -> None:
     """Print what is in a backup, and with --unpack write its files to a directory."""
     from nodeagent.shared.reports import backup_list
 
-    backup = _open_backup(arguments, _candidate_paths(arguments)[0])
+    path = backup_path(arguments.file) if arguments.file else _newest_path()
+    backup = open_backup(path, arguments.secrets_file)
     _print_wrapped(backup_list.describe_backup(backup))
     if arguments.unpack is not None:
         if not backup.files:
@@ -241,63 +211,32 @@ def _show_backup(arguments: argparse.Namespace) -> None:
                 "this backup contains no files of yours: they come from backups.before in the spec"
             )
         # It is unpacked in a second pass, now that it is known to be intact.
-        _open_backup(arguments, _candidate_paths(arguments)[0], into=arguments.unpack)
+        open_backup(path, arguments.secrets_file, into=arguments.unpack)
         print(f"the files are in {arguments.unpack}")
 
 
-def _parse_object(text: str | None) -> tuple[str, str]:
-    """Split KIND/NAME, if that is given; raises UsageError for anything else."""
-    if text is None:
-        return "", ""
-    from nodeagent.shared.backups import contents
+def backup_path(file: Path) -> Path:
+    """Return the path of a backup that is specified by its path, or by its name in the list."""
+    from nodeagent.shared.backups import backup_names
 
-    kind, _, name = text.partition("/")
-    if kind not in (*contents.OBJECT_KINDS, VOLUME) or not name:
-        kinds = ", ".join((*contents.OBJECT_KINDS, VOLUME))
-        raise UsageError(f"--restore-object needs KIND/NAME, such as secret/db; the kinds: {kinds}")
-    return kind, name
+    is_listed_name = backup_names.taken_at(str(file)) and not os.path.exists(file)
+    return paths.BACKUPS / file if is_listed_name else file
 
 
-def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
-    """Do what `nodeagent restore` does, without asking."""
-    from nodeagent.agent.operations.restore.restore import RestoreOperation
-    from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
-    from nodeagent.shared.backups import restore_advice
-    from nodeagent.shared.backups.choice import Selection
-
-    selection = Selection.parse(arguments.at, filter(None, [arguments.source]))
-    job = local_backup_job()
-    directory = restore_advice.directory_name(job.spec)
-    request = RestoreRequest(kind, name, directory, selection, arguments.node.lower())
-    if kind == "service" and any(each.name == name for each in job.host.engine.swarm_services()):
-        raise RefusedError(
-            f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
-            f"restore its volumes, run: {shell_command('nodeagent', 'restore', directory, name)}"
-        )
-    given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
-    RestoreOperation(job.spec, job.host, job.tools, request, say, given_backup=given).run()
-
-
-def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
-    """Return the path of FILE, or else those of this node's backups, the newest first."""
+def _newest_path() -> Path:
+    """Return the path of this node's newest backup; raises RefusedError if it has none."""
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.shared.backups import backup_names
 
-    files = LocalFiles()
-    if arguments.file is not None:
-        is_listed_name = backup_names.taken_at(str(arguments.file)) and not files.exists(
-            arguments.file
-        )
-        return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
     require_root("backup")
-    names = backup_names.backup_names(files.names(paths.BACKUPS))
+    names = backup_names.backup_names(LocalFiles().names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
-    return [paths.BACKUPS / name for name in reversed(names)]
+    return paths.BACKUPS / names[-1]
 
 
-def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
-    """Decrypt a backup with the keys from --secrets, or else with this server's keys."""
+def open_backup(path: Path, secrets_file: Path | None, into: Path | None = None) -> Backup:
+    """Decrypt a backup with the keys in `secrets_file`, or else with this server's keys."""
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
@@ -305,7 +244,6 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
     from nodeagent.spec.cluster_secrets import has_cluster_key, load
 
     files, pki = LocalFiles(), LocalPki()
-    secrets_file = arguments.secrets_file
     if secrets_file is None and files.exists(paths.SECRETS):
         require_root("backup")
         if has_cluster_key(files.read(paths.SECRETS) or ""):

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.request import BootstrapRequest
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.laptop.machines.machine_list import Target
-    from nodeagent.laptop.restore import ClusterRestore
 
 
 def add_to(commands: Any) -> None:
@@ -57,8 +56,6 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
     about = "leave the cluster's own ports open, because a firewall of yours protects them"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
-    about = "restore the cluster from this backup; the same as `restore --file`"
-    parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
     about = "log in to the machines and show what would be done, without changing them"
     parser.add_argument("--plan", action="store_true", help=about)
     about = (
@@ -94,9 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
-    request = read_request(arguments, directory, name, is_restore=arguments.restore is not None)
-    if arguments.restore is not None:
-        return make_cluster_restore(arguments, directory, request, arguments.restore).run()
+    request = read_request(arguments, directory, name, is_restore=False)
     ask = partial(confirm, is_confirmed=arguments.yes)
     request = replace(request, are_destroyed=arguments.destroyed, confirm=ask)
     return bootstrap.run(make_bootstrap(directory.path), request)
@@ -180,23 +175,3 @@ def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
         say=say,
         check_strictly=check_strictly,
     )
-
-
-def make_cluster_restore(
-    arguments: argparse.Namespace,
-    directory: ClusterDirectory,
-    request: BootstrapRequest,
-    file: Path | None,
-) -> ClusterRestore:
-    """Return a `ClusterRestore` with real adapters, for `restore` and `bootstrap --restore`."""
-    from nodeagent.laptop.restore import ClusterRestore
-    from nodeagent.machine.backup.tools import LocalBackupTools
-
-    values = {"--machines": arguments.machines or directory.machines_file, "--file": file}
-    values |= {"--servers": arguments.servers, "--program": arguments.program}
-    command = ["nodeagent", "restore", str(directory.path)]
-    for option, value in values.items():
-        command += [option, str(value)] if value else []
-    command += ["--open"] if arguments.may_be_open else []
-    bootstrap = make_bootstrap(directory.path)
-    return ClusterRestore(directory, bootstrap, request, LocalBackupTools(), command, file=file)

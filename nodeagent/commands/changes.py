@@ -16,7 +16,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
-from nodeagent.commands.parser import FormerOption, add_command
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.shared.reports import node_changes
 
@@ -35,11 +35,6 @@ USAGE = """\
 %(prog)s [-h] [--node NAME] [--since TIME] [--json]
                          [--cluster | --like FILE | --digest |
                           --record-baseline | --revert FILE] [CLUSTER]"""
-FORMER_OPTIONS = (
-    FormerOption("--take-back", "--t", "--revert"),
-    FormerOption("--remember", "--r", "--record-baseline"),
-    FormerOption("--sketch", "--sk", "--digest"),
-)
 
 
 def add_to(commands: Any) -> None:
@@ -75,7 +70,6 @@ def add_to(commands: Any) -> None:
         metavar="FILE",
         help="revert a file below /etc to its earlier content",
     )
-    parser.former_options = FORMER_OPTIONS
 
 
 def add_like_option(parser: Any) -> None:
@@ -152,13 +146,13 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
     machine = cluster.machine(arguments.node)
     if arguments.digest:
-        print(run_command(cluster, machine, "changes", "--sketch"), end="")
+        print(run_command(cluster, machine, "changes", "--digest"), end="")
     elif arguments.record_baseline:
-        say_output(cluster, machine, run_command(cluster, machine, "changes", "--remember"))
+        say_output(cluster, machine, run_command(cluster, machine, "changes", "--record-baseline"))
     elif arguments.revert:
         if not arguments.revert.is_absolute():
             raise UsageError(f"--revert needs the full path on {machine.name}, such as /etc/hosts")
-        words = [f"--take-back={arguments.revert}", *since_option(arguments.since)]
+        words = [f"--revert={arguments.revert}", *since_option(arguments.since)]
         say_output(cluster, machine, run_command(cluster, machine, "changes", *words))
     else:
         peer_digest = read_digest(arguments.like).dump() if arguments.like else ""

@@ -264,6 +264,3 @@ CHANGING_COMMANDS = (
     ),
     *("bake", "seal", "recovery-task", "wait-for-volumes", "wait-for-encryption"),
 )
-
-#: Command names of earlier releases. They still work, and no help lists them.
-FORMER_NAMES = {"picture": "record-baseline", "mend-rows": "repair-fdb"}

@@ -17,7 +17,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -150,34 +150,7 @@ def add_to(commands: Any) -> None:
     )
     about = "with --bundle: include application logs, which may be confidential"
     parser.add_argument("--with-logs", action="store_true", help=about)
-    parser.rewrite_former_words = _with_timeout_option
     parser.allows_options_between_positionals = True
-
-
-def _with_timeout_option(words: Sequence[str]) -> list[str]:
-    """Rewrite `--wait S` and `--wait=S` of earlier releases as `--wait --timeout S`.
-
-    Any other word after `--wait` is a cluster or a service, which argparse could not tell apart.
-    """
-    rewritten = []
-    for word, next_word in zip(words, [*words[1:], ""], strict=False):
-        name, equals, value = word.partition("=")
-        is_wait = name.startswith("--w") and "--wait".startswith(name)
-        if is_wait and equals:
-            rewritten += ["--wait", f"--timeout={value}"]
-        elif is_wait and _is_number(next_word):
-            rewritten += ["--wait", "--timeout"]
-        else:
-            rewritten.append(word)
-    return rewritten
-
-
-def _is_number(word: str) -> bool:
-    try:
-        float(word)
-    except ValueError:
-        return False
-    return True
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -5,13 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent.commands.parser import (
-    add_command,
-    full_help,
-    make_parser,
-    version_line,
-    with_current_command,
-)
+from nodeagent.commands.parser import add_command, full_help, make_parser, version_line
 from nodeagent.core.errors import Exit
 
 
@@ -33,7 +27,7 @@ def run_help(arguments: argparse.Namespace) -> int:
     if arguments.all and not arguments.names:
         print(full_help(), end="")
         return Exit.OK
-    names = with_current_command(arguments.names)
+    names = arguments.names
     parser = make_parser(names)
     for name in names:
         if not parser.command_names():

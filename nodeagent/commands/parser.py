@@ -5,13 +5,12 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from nodeagent import __build__, __version__
 from nodeagent.commands.command_table import (
     COMMANDS,
     EVERYDAY_COMMANDS,
-    FORMER_NAMES,
     GROUPS,
     INTERNAL_COMMANDS,
     OCCASIONAL_COMMANDS,
@@ -49,23 +48,12 @@ EXIT_CODES = """\
 Run = Callable[[argparse.Namespace], int]  # runs a command and returns its exit code
 
 
-class FormerOption(NamedTuple):
-    """The name that an option had in an earlier release, and that still works."""
-
-    name: str
-    shortest_abbreviation: str  # that was unambiguous in that release
-    current_name: str
-
-
 class Parser(argparse.ArgumentParser):
-    """A parser that keeps old spellings working, and suggests a correction for a mistake.
+    """A parser that suggests a correction for a mistake.
 
     As with argparse, a mistake ends the program with exit code 2.
     """
 
-    former_options: Sequence[FormerOption] = ()
-    # Rewrites the syntax of earlier releases, where more than an option's name has changed.
-    rewrite_former_words: Callable[[Sequence[str]], list[str]] | None = None
     # argparse fills all optional positionals at the first one, and would reject the NODE in
     # `drain demo --back NODE`.
     allows_options_between_positionals = False
@@ -84,20 +72,12 @@ class Parser(argparse.ArgumentParser):
         return list(self.command_parsers())
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse a command's arguments, and reject unknown ones here, where its options are known.
-
-        The former names of options are replaced first. As hidden options they would appear in error
-        messages.
-        """
+        """Parse a command's arguments, and reject unknown ones, where its options are known."""
         if self._is_parsing_intermixed:  # before 3.13, argparse calls this for each of two passes
             return super().parse_known_args(args, namespace)
-        if self.rewrite_former_words:
-            args = self.rewrite_former_words(args)
         command: list[str] = []
         if self.takes_remote_command and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
-        if self.former_options:
-            args = [self._with_current_name(word) for word in args]
         if self.allows_options_between_positionals:
             namespace, unknown_words = self._parse_intermixed(args, namespace)
         else:
@@ -114,20 +94,6 @@ class Parser(argparse.ArgumentParser):
             return self.parse_known_intermixed_args(args, namespace)
         finally:
             self._is_parsing_intermixed = False
-
-    def _with_current_name(self, word: str) -> str:
-        typed, equals, value = word.partition("=")
-        for option in self.former_options:
-            if option.name.startswith(typed) and typed.startswith(option.shortest_abbreviation):
-                return f"{option.current_name}{equals}{value}"
-        return word
-
-    def _get_option_tuples(self, option_string: str) -> Any:
-        """Resolve an ambiguous abbreviation to the option that was added first.
-
-        A new option that is added after the released ones therefore breaks no abbreviation.
-        """
-        return super()._get_option_tuples(option_string)[:1]
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Reject a word that is not a valid choice; argparse's message would list all commands."""
@@ -222,14 +188,6 @@ def make_parser(argv: Sequence[str] | None = None) -> Parser:
     return parser
 
 
-def with_current_command(argv: Sequence[str]) -> Sequence[str]:
-    """Replace a command's former name, in the first non-option, with its current name."""
-    for position, word in enumerate(argv):
-        if _is_operand(word):
-            return [*argv[:position], FORMER_NAMES.get(word, word), *argv[position + 1 :]]
-    return argv
-
-
 def _is_operand(word: str) -> bool:
     return not word.startswith("-")
 
@@ -248,8 +206,6 @@ def add_command(
     `run` receives the parsed arguments and returns the exit code. It is None for a command that has
     subcommands. `example` is a working command line, shown at the end of the help. `about`
     describes a subcommand, or replaces the command's summary from commands/command_table.py.
-
-    Add a new option after the released ones: an ambiguous abbreviation selects the first.
     """
     about = about or COMMANDS[name].about
     description = f"{about[0].upper()}{about[1:]}."

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from nodeagent.commands.bootstrap import make_cluster_restore
 from nodeagent.commands.cluster_argument import (
     is_cluster_directory,
     is_node,
@@ -27,12 +26,16 @@ from nodeagent.commands.on_server import (
     relay_to_server,
 )
 from nodeagent.commands.parser import add_command
+from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
+    from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+    from nodeagent.machine.protocols import Host
     from nodeagent.shared.backups.choice import Selection
+    from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.backups.storage import StoredBackups
 
 
@@ -44,6 +47,7 @@ USAGE = """\
                          [--keep VOLUME | --empty] [--plan]
        %(prog)s [CLUSTER] WHAT --download DIR [--path PATH]
                          [--at TIME] [--from NAME] [--keep VOLUME] [--plan]
+       %(prog)s [CLUSTER] KIND/NAME --file FILE [--secrets FILE]
        %(prog)s CLUSTER --machines FILE [--at TIME] [--from NAME]
                          [--rehearse [--no-isolation]] [--file FILE] [--plan]"""
 
@@ -76,8 +80,13 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--machines", type=Path, metavar="FILE", help=about)
     about = "with --machines: test the restore, without affecting the running cluster"
     parser.add_argument("--rehearse", action="store_true", help=about)
-    about = "with --machines: use this cluster backup instead of one from the storage"
+    about = (
+        "use this cluster backup: with --machines, a file on your computer; with KIND/NAME, a "
+        "name that `backup` lists, or on a server any file"
+    )
     parser.add_argument("--file", type=Path, metavar="FILE", help=about)
+    about = "on a server, with --file: the secrets.json of the cluster that the backup is from"
+    parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
     about = "with --machines: the machines that become servers"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
     about = "with --machines: the release file to install"
@@ -131,10 +140,12 @@ def run(arguments: argparse.Namespace) -> int:
         if word:
             raise not_a_cluster_error(Path(word))
         raise UsageError("this machine is not a node: specify the cluster directory")
+    if not (is_here and arguments.file):
+        refuse_options({"--secrets": arguments.secrets_file}, "works only on a server, with --file")
     if arguments.machines is not None and not is_here:
         return _restore_cluster(arguments, selection)
-    options = {"--rehearse": arguments.rehearse, "--file": arguments.file}
-    options |= {"--servers": arguments.servers, "--program": arguments.program}
+    options = {"--rehearse": arguments.rehearse, "--servers": arguments.servers}
+    options |= {"--program": arguments.program}
     refuse_options(options | {"--open": arguments.may_be_open}, "needs --machines")
     refuse_options({"--machines": arguments.machines}, "needs the cluster directory")
     return _run_here(arguments, selection) if is_here else _relay(arguments, selection)
@@ -180,12 +191,32 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
     if kind in ("secret", "config", "network"):
         options = _options_for_one_subject(arguments) | {"--as": ""}
         refuse_options(options | {"--list": arguments.list or arguments.json}, "is for volumes")
+    if arguments.file:
+        _check_file_option(arguments, kind, selection)
     if arguments.backup_first:
         refuse_options({"--at": selection.at}, "cannot be combined with --backup-first")
         refuse_options({"--backup-first": not arguments.new_name}, "needs --as")
     if arguments.empty:
         options = _options_for_one_subject(arguments) | {"--empty": False}
         refuse_options(options, "cannot be combined with --empty, which restores no volumes")
+
+
+def _check_file_option(arguments: argparse.Namespace, kind: str, selection: Selection) -> None:
+    """Raise UsageError wherever --file, or an option beside it, would have no effect."""
+    from nodeagent.shared.backups.contents import OBJECT_KINDS
+
+    if kind not in OBJECT_KINDS:
+        raise UsageError(
+            "--file needs --machines, or KIND/NAME such as secret/db; the kinds in a cluster "
+            f"backup: {', '.join(OBJECT_KINDS)}"
+        )
+    options: dict[str, Any] = {"--list": arguments.list, "--json": arguments.json}
+    options |= {"--download": arguments.download}
+    if kind == "service":  # --at and --from choose the backups of its volumes
+        options |= {"--as": arguments.new_name}
+    else:
+        options |= {"--at": selection.at, "--from": selection.sources}
+    refuse_options(options, "cannot be combined with --file")
 
 
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -198,6 +229,11 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     words += [f"--keep={name}" for name in arguments.keep or ()]
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += ["--backup-first"] * arguments.backup_first
+    if arguments.file:
+        from nodeagent.laptop.backup import listed_name
+
+        name = listed_name(open_cluster(Path(arguments.directory)), arguments.file)
+        words.append(f"--file={paths.BACKUPS / name}")
     words += [arguments.what] if arguments.what else []
     if arguments.download:
         from nodeagent.laptop.relay import download_sender
@@ -243,8 +279,9 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
         return Exit.OK
+    given = _open_given_backup(arguments, request, local.host) if arguments.file else None
     operation = restore.RestoreOperation(
-        local.spec, local.host, local.tools, request, say, question_for(arguments)
+        local.spec, local.host, local.tools, request, say, question_for(arguments), given
     )
     if arguments.download and arguments.called:
         return operation.download(sys.stdout.buffer)
@@ -253,6 +290,21 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     end_with_relay(arguments)
     operation.run()
     return Exit.OK
+
+
+def _open_given_backup(
+    arguments: argparse.Namespace, request: RestoreRequest, host: Host
+) -> Backup:
+    """Decrypt the backup of --file; raises RefusedError for a service that it would not replace."""
+    from nodeagent.commands.backup import backup_path, open_backup
+
+    name = request.name
+    if request.kind == "service" and name in {each.name for each in host.engine.swarm_services()}:
+        raise RefusedError(
+            f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
+            "restore only its volumes, leave out --file"
+        )
+    return open_backup(backup_path(arguments.file), arguments.secrets_file)
 
 
 def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory: str) -> None:
@@ -270,6 +322,8 @@ def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory:
 def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int:
     from nodeagent.commands.bootstrap import make_bootstrap, read_request
     from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.restore import ClusterRestore
+    from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.shared.backups.restore_advice import REHEARSAL_DIRECTORY
 
@@ -277,7 +331,10 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
     refuse_options(options, "cannot be combined with --machines, which restores everything")
     directory = ClusterDirectory(Path(arguments.directory), LocalFiles())
     request = read_request(arguments, directory, directory.cluster_name(), is_restore=True)
-    restore = make_cluster_restore(arguments, directory, request, arguments.file)
+    bootstrap, command = make_bootstrap(directory.path), _command_line(arguments, directory.path)
+    restore = ClusterRestore(
+        directory, bootstrap, request, LocalBackupTools(), command, file=arguments.file
+    )
     if arguments.list or arguments.json:
         restore = replace(restore, bootstrap=make_bootstrap(directory.path, say_on_stderr))
         _print_list(restore.read_all(), arguments, str(directory.path))
@@ -289,3 +346,13 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
         restore = replace(restore, is_isolated=False, command=[*restore.command, "--no-isolation"])
     ask = partial(confirm, is_confirmed=arguments.yes)
     return replace(restore, selection=selection, confirm=ask).run()
+
+
+def _command_line(arguments: argparse.Namespace, directory: Path) -> list[str]:
+    """Return the words that repeat this restore of a cluster, without its choice of backups."""
+    values = {"--machines": arguments.machines, "--file": arguments.file}
+    values |= {"--servers": arguments.servers, "--program": arguments.program}
+    command = ["nodeagent", "restore", str(directory)]
+    for option, value in values.items():
+        command += [option, str(value)] if value else []
+    return command + ["--open"] * arguments.may_be_open

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import FormerOption, add_command
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 
@@ -29,7 +29,6 @@ def add_to(commands: Any) -> None:
         example="nodeagent update demo --now",
     )
     add_cluster_argument(parser, is_optional=True)
-    parser.former_options = (FormerOption("--check", "--c", "--plan"),)
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument(
         "--plan",

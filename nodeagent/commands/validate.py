@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_installation
-from nodeagent.commands.parser import FormerOption, add_command
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
@@ -48,7 +48,6 @@ def add_to(commands: Any) -> None:
         nargs="?",
         help=f"a cluster directory, a cluster file or a spec; - for stdin (default: {paths.SPEC})",
     )
-    parser.former_options = (FormerOption("--cluster", "--c", "--cluster-file"),)
     parser.add_argument(
         "--cluster-file",
         dest="cluster",

@@ -147,9 +147,7 @@ def check(
     if directory.has_other_key():
         raise directory.other_key_error()
     adopted = _adopted(states)
-    # Earlier releases used --force for this. It is still accepted where it is unambiguous.
-    is_trusted = request.is_keyless or (request.is_forced and not adopted)
-    if not (directory.fingerprints() or directory.has_security_off() or is_trusted):
+    if not (directory.fingerprints() or directory.has_security_off() or request.is_keyless):
         raise RefusedError(
             f"{directory.path} has neither keys nor fingerprints, so these machines could be "
             f"another cluster of its name: check their logins in {directory.machines_file}, and "

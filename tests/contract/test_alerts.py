@@ -78,7 +78,7 @@ CAUSES = [
 
 
 def test_the_cluster_file_is_valid() -> None:
-    assert cli.main(["validate", "--cluster", str(EXAMPLE / "cluster.yaml")]) == 0
+    assert cli.main(["validate", "--cluster-file", str(EXAMPLE / "cluster.yaml")]) == 0
 
 
 def test_each_alert_has_a_cause_here() -> None:

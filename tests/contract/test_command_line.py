@@ -51,7 +51,7 @@ def command(*argv: str, **options: Any) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("argv", "says"),
     [
-        pytest.param(["validate", "--cluster", "-"], "standard input: valid", id="validate"),
+        pytest.param(["validate", "--cluster-file", "-"], "standard input: valid", id="validate"),
         pytest.param(
             ["user-data", "--role", "server", "--secrets", "{keys}", "-"], "role: server", id="spec"
         ),

@@ -179,7 +179,7 @@ def look(node: Node, damage: OwnersDamage) -> tuple[Result, dict[str, Any]]:
     answers: list[dict[str, Any]] = []
 
     def has_decided() -> bool:
-        pause = ("--wait", "2") if answers else ()
+        pause = ("--wait", "--timeout=2") if answers else ()
         answers.append(diagnose(node.machine, *pause)[1])
         last = [answer["verdict"]["outcome"] for answer in answers[-HEALTHY_CHECKS:]]
         return is_alarm(answers[-1]) or last == ["ok"] * HEALTHY_CHECKS

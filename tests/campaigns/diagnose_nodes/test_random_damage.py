@@ -184,7 +184,7 @@ def look(
 
     def result() -> Result | Waiting:
         nonlocal well_looks, verdict
-        pause = ("--wait", "2") if verdict else ()
+        pause = ("--wait", "--timeout=2") if verdict else ()
         _, verdict = diagnose(machine, *pause)
         outcome = verdict["verdict"]["outcome"]
         if outcome in ("fail", "warn"):

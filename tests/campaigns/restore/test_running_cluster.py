@@ -56,9 +56,9 @@ def test_a_volume_that_was_made_anew_is_another_volume(owner: Owner) -> None:
     assert "recreated:" in owner.laptop.must(RESTORE)
 
     task = volumes.container(worker, "site_db")
-    released_form = owner.refused("nodeagent backup demo --restore-object volume/site_database")
+    for_volume = owner.refused(f"{RESTORE} volume/site_database")
     before, newest = owner.refused(f"{RESTORE} site_db")
-    assert [each.split()[-1] for each in released_form] == [before.split()[-1], newest.split()[-1]]
+    assert [each.split()[-1] for each in for_volume] == [before.split()[-1], newest.split()[-1]]
     assert "site_tables" in owner.laptop.must(f"{before} --plan")
     assert in_terminal(owner, RESTORE).exit_code == Exit.OK
     assert in_terminal(owner, f"{RESTORE} site_db").exit_code == Exit.BLOCKED

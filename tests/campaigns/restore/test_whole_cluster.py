@@ -177,7 +177,9 @@ def test_an_old_file_takes_the_volumes_of_its_time_and_a_missing_one_is_named(ow
     assert notes["taken_at"]
 
     owner.rent({"server8": 18, "worker8": 28})
-    said = owner.laptop.type("nodeagent bootstrap demo machines.txt --restore saved/*.backup")
+    said = owner.laptop.type(
+        "nodeagent restore demo --machines machines.txt --file saved/*.backup --yes"
+    )
     assert ("There is no backup of notes" in said, said.endswith("exit 3")) == (True, True)
     assert site.rows(owner["server8"]) == "production old"
     assert volumes.started_containers(owner["worker8"]) == []

@@ -131,7 +131,7 @@ def test_a_killed_restore_goes_on_and_no_task_sees_half_of_it(node: Node, phase:
         wait_until(lambda: node.machine.peek(f"{DATA}/time"), 30, "the application's next round")
     node.sh(f"rm -rf /srv/notes/mixed {DATA}.before-restore-*")
     arm(node, phase)
-    node.sh("systemd-run --collect --unit restoring nodeagent backup --restore-object volume/notes")
+    node.sh("systemd-run --collect --unit restoring nodeagent restore volume/notes --yes")
     wait_killed(node)
     if phase in ("after sync 2", "after sync 3"):  # the link keeps tasks from starting
         assert cluster.inside(node.machine, DATA).is_symlink()
@@ -171,7 +171,7 @@ def test_a_repository_that_is_away_full_or_locked_is_named(node: Node) -> None:
     store = node.store
     store.sh("systemctl stop ssh")
     assert_problem(node, "unreachable")
-    failed = node.sh("nodeagent backup --restore-object volume/notes 2>&1", check=False)
+    failed = node.sh("nodeagent restore volume/notes --yes 2>&1", check=False)
     assert "unable to start the sftp session" in failed  # restic may lose the line of ssh
     store.sh("systemctl start ssh")
     assert_mended(node)
@@ -226,7 +226,7 @@ def test_without_room_a_backup_says_so_and_a_restore_changes_nothing(node: Node)
     volume = DATA.removesuffix("/_data")
     node.sh(f"mount -t tmpfs -o size=1044m none {volume}; mkdir {DATA}; echo own >{DATA}/file")
     try:
-        refusal = node.sh("nodeagent backup --restore-object volume/notes 2>&1", check=False)
+        refusal = node.sh("nodeagent restore volume/notes --yes 2>&1", check=False)
         assert "MiB more in" in " ".join(refusal.split())
         assert node.sh(f"find {volume} -mindepth 1").split() == [DATA, f"{DATA}/file"]
     finally:

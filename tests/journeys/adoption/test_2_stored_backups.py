@@ -19,7 +19,6 @@ from tests.lab.standins.laptop import Laptop
 def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) -> None:
     """The files in tests/data/backups stay as their releases wrote them. It had autolock."""
     command = pages.printed("restore.md", "--file").strip() + " --servers server-f1"
-    released_form = "nodeagent bootstrap demo machines.txt --restore demo.backup"
     key = make_laptop(tmp_path)
     (tmp_path / "bin/nodeagent").symlink_to(cluster.release())
     (tmp_path / "demo").mkdir(0o700)
@@ -45,7 +44,7 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
             assert not cluster.inside(site["server-f1"], str(paths.PROGRAM)).exists()
 
             shutil.copyfile(backup, tmp_path / "demo.backup")
-            said = laptop.must(f"{released_form} --servers server-f1 2>&1")
+            said = laptop.must(f"{command} --yes 2>&1")
             assert "2 services: shop_db, shop_web" in said
             assert "All 2 nodes are ready" in said
             assert "Up: shop_db, shop_web" in said

@@ -49,7 +49,7 @@ def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
 
     assert listed(worker) == expected
     wait_healthy(worker, 150)  # none of it does any harm
-    worker.sh("nodeagent picture", timeout_s=120)  # tries the former name of `record-baseline`
+    worker.sh("nodeagent record-baseline", timeout_s=120)
     assert listed(worker) == set()
     assert listed(worker, "--since 1h") > expected
     assert listed(server, "--cluster") >= expected

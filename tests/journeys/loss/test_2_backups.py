@@ -37,7 +37,7 @@ def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
     ask_for(site)
     server = site["server2"]
     server.sh("docker network create -d overlay --subnet 10.77.0.0/24 --attachable own")
-    site.take_away(server)
+    with_stack = site.take_away(server).name
     server.sh("docker stack rm shop; docker network rm own")
 
     def is_gone() -> bool | Waiting:
@@ -50,10 +50,10 @@ def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
     assert "secret shop_word is back" in server.sh(command)
     again = server.run("sh", "-c", command, check=False)
     assert (again.returncode, "remove it first" in again.stderr) == (3, True)
-    said = server.sh("nodeagent backup --restore-object service/shop_db", timeout_s=90)
+    said = server.sh(f"nodeagent restore service/shop_db --file {with_stack} --yes", timeout_s=90)
     assert re.findall(r"^(\w+) shop_", said, re.MULTILINE) == ["config", "network", "service"]
     assert "Up: shop_web" in server.sh("nodeagent restore demo shop", timeout_s=90)
     backups.wait_stack(site.machines.values(), "worker1")
     assert server.sh("docker stack ls --format '{{.Name}} {{.Services}}'") == "shop 2"
-    server.sh("nodeagent backup --restore-object network/own")
+    server.sh("nodeagent restore network/own")
     assert "10.77.0.0/24" in server.sh("docker network inspect own")

@@ -20,7 +20,7 @@ def diagnose(machine: Machine, *words: str) -> tuple[int, dict[str, Any]]:
 
 def wait_healthy(machine: Machine, timeout_s: float, *words: str) -> None:
     """Wait until `diagnose` finds nothing; it does the waiting itself, which costs less."""
-    wait = ("--json", "--wait", f"{timeout_s:g}")
+    wait = ("--json", "--wait", f"--timeout={timeout_s:g}")
     done = machine.run(
         "nodeagent", "diagnose", *wait, *words, check=False, timeout_s=timeout_s + 60
     )

@@ -24,7 +24,7 @@ from tests.lab.rig.flavours import apt_options, debian_mirror
 
 PROJECT = Path(__file__).parents[3]
 #: What is typed into the shell of a machine, and what the shell prints if `diagnose` finds nothing.
-TYPED = "nodeagent diagnose --wait 60\necho it ended with $?\nexit\n"
+TYPED = "nodeagent diagnose --wait --timeout 60\necho it ended with $?\nexit\n"
 CLEAN = "it ended with 0"
 #: A script that runs /root/commands with the directory $0 as the root. /dev, /sys and the network
 #: are the box's; processes, mounts and /run are its own.

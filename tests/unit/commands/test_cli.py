@@ -107,19 +107,6 @@ def test_help_lists_exit_codes_one_a_line(capfd: Out, monkeypatch: pytest.Monkey
         assert any(line.split()[:1] == [str(int(code))] for line in text.splitlines()), code
 
 
-@pytest.mark.parametrize(("former_name", "name"), command_table.FORMER_NAMES.items())
-def test_a_former_name_of_a_command_works_and_is_in_no_help(
-    former_name: str, name: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A running agent of an earlier release calls the new program by these names."""
-    function = f"run_{name}".replace("-", "_")
-    monkeypatch.setattr(f"nodeagent.commands.internal_commands.{function}", lambda _: 42)
-    assert main([former_name]) == main(["--verbose", former_name]) == main([name]) == 42
-    assert shown(capfd, former_name, "--help") == shown(capfd, name, "--help")
-    for parser in (cli.make_parser(), *parsers().values()):
-        assert former_name not in parser.format_help(), parser.prog
-
-
 def test_every_option_has_help() -> None:
     for command, parser in parsers().items():
         for action in parser._actions:

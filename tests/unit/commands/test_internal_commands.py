@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import cli
 from nodeagent.agent import install
 from nodeagent.commands import internal_commands
 from nodeagent.diagnose.baseline import record
@@ -28,32 +27,3 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
     internal_commands.run_record_baseline(argparse.Namespace())
     compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"
     assert compiled.exists() == is_release
-
-
-@pytest.mark.parametrize(
-    ("former", "shortest", "current", "value"),
-    [
-        ("--take-back", "--t", "--revert", " /etc/hosts"),
-        ("--take-back", "--t", "--revert", "=/etc/a=b"),
-        ("--remember", "--r", "--record-baseline", ""),
-        ("--sketch", "--sk", "--digest", ""),
-    ],
-)
-def test_former_options_of_changes_still_work_and_are_not_shown(
-    former: str, shortest: str, current: str, value: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    parser = cli.make_parser(["changes"])
-
-    def parse(options: str) -> argparse.Namespace:
-        return parser.parse_args(["changes", *options.split()])
-
-    expected = parse(f"--si @5 {current}{value}")
-    for length in range(len(shortest), len(former) + 1):
-        assert parse(f"--si @5 {former[:length]}{value}") == expected
-
-    for options in ("--help", f"--cluster {former}{value}"):
-        with pytest.raises(SystemExit):
-            parse(options)
-        printed = "".join(capsys.readouterr())
-        assert current in printed
-        assert former not in printed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import subprocess
@@ -59,7 +58,6 @@ def test_without_a_command_the_everyday_commands_are_listed(capfd: Out) -> None:
         ("push demo", "push"),
         ("secrets rotate", "secrets rotate"),
         ("consul members", "consul"),
-        ("mend-rows", "repair-fdb"),
     ],
 )
 def test_help_is_the_same_as_the_option(words: str, command: str, capfd: Out) -> None:
@@ -168,19 +166,12 @@ def test_an_unknown_option_among_positionals_is_named(
     assert parser.parse_args(["demo", "worker1", "--back"]).node == "worker1"
 
 
-#: Released spellings whose value differs from that of the same flag in other commands.
-OTHER_KINDS_OF_VALUE = {
-    ("diagnose", "--wait"),  # `--wait S`, for `--wait --timeout S`
-}
-
-
 def test_a_flag_takes_the_same_kind_of_value_in_every_command(parsers: dict[str, Parser]) -> None:
     """The kind is what the help shows: nothing for a switch, else FILE, S, NODE and so on."""
     kinds: dict[str, dict[str, object]] = defaultdict(dict)
     for command, parser in parsers.items():
         for flag, action in parser._option_string_actions.items():
-            if (command, flag) not in OTHER_KINDS_OF_VALUE:
-                kinds[flag][command] = "switch" if action.nargs == 0 else action.metavar or "value"
+            kinds[flag][command] = "switch" if action.nargs == 0 else action.metavar or "value"
     assert len(kinds["--timeout"]) > 1
     mixed = {
         flag: by_command for flag, by_command in kinds.items() if len(set(by_command.values())) > 1
@@ -188,125 +179,84 @@ def test_a_flag_takes_the_same_kind_of_value_in_every_command(parsers: dict[str,
     assert mixed == {}
 
 
-#: The flags of release 0.2.0, besides --help.
+#: The flags of the last release, which users' scripts contain and its programs send.
 RELEASED_FLAGS = {
-    "adopt": "--plan --options --as-found --back --program --spec --secrets",
-    "apply": "--spec --timeout",
-    "backup": "--now --bring-back --unpack --json --secrets",
+    "add": "--role --open --plan --replace --yes",
+    "adopt": "--plan --options --as-found --back --program --spec --secrets --yes",
+    "apply": "--spec --timeout --plan",
+    "backup": "--now --unpack --download --json --secrets",
     "before-daemons": "--spec",
-    "bootstrap": "--servers --program --open --restore",
-    "changes": "--since --json --cluster --like --sketch --remember --take-back",
-    "diagnose": "--json --all --deep --like --only --list --explain --wait --fail-on --bundle "
-    "--facts",
+    "bootstrap": "--servers --program --open --plan --destroyed --yes --machines",
+    "changes": "--node --since --json --cluster --like --digest --record-baseline --revert",
+    "deploy": "--name --plan --timeout --prune --profile --env-file --json --print-fixes",
+    "diagnose": "--node --json --all --deep --like --only --list --explain --wait --timeout "
+    "--fail-on --bundle --facts --with-logs",
     "drain": "--back --force --timeout",
+    "exec": "--node",
     "going-down": "--reboot",
+    "help": "--all",
     "install": "--spec --secrets --no-start",
-    "leave": "--spec --timeout --without-quorum",
+    "leave": "--spec --timeout --without-quorum --force",
+    "logs": "--node --unit --since --lines --follow",
+    "move": "--plan --yes --directory --ask",
     "plan": "--spec --json",
-    "recover": "--gone --rejoin --yes",
-    "reset": "--force --drop-secrets",
+    "ps": "--json",
+    "push": "--plan --upgrade --program --overwrite --without --timeout --force",
+    "reboot": "--plan --force --timeout --yes",
+    "recover": "--gone --rejoin --yes --plan",
+    "remove": "--destroyed --plan --force --yes",
+    "reset": "--force --drop-secrets --yes",
+    "restore": "--at --from --node --as --keep --empty --machines --rehearse --file --servers "
+    "--program --open --plan --yes --list --json --backup-first --directory --ask",
+    "rollback": "--list --to --plan --yes --timeout",
     "run": "--spec",
     "seal": "--force",
-    "secrets rotate": "--without",
-    "services": "--json",
-    "status": "--cluster --wait --watch --timeout --json",
-    "timeline": "--cluster --boot --json --svg",
-    "update": "--check --now --json",
-    "user-data": "--role --secrets --restore",
-    "validate": "--cluster --json --try",
-    "verify-image": "--root --json",
-}
-#: Those that release 0.3.0 has added.
-ADDED_FLAGS = {
-    "add": "--role --open --plan --replace --yes",
-    "adopt": "--yes",
-    "apply": "--plan",
-    "backup": "--restore-object --download --node --from --at",
-    "bootstrap": "--plan --destroyed",
-    "changes": "--node --digest --record-baseline --revert",
-    "diagnose": "--node --timeout --with-logs",
-    "leave": "--force",
-    "logs": "--node --unit --since --lines --follow",
-    "push": "--plan --upgrade --program --overwrite --without --timeout --force",
-    "recover": "--plan",
-    "remove": "--destroyed --plan --force --yes",
-    "reset": "--yes",
     "secrets forget": "--yes",
-    "status": "--node --steps",
-    "uninstall": "--without --plan --yes --force",
-    "update": "--plan --force",
-    "user-data": "--merge",
-    "validate": "--cluster-file --machines --servers",
+    "secrets rotate": "--without",
+    "self-test": "--json",
+    "services": "--json",
+    "status": "--node --cluster --wait --watch --timeout --json --steps",
+    "timeline": "--cluster --boot --json --svg",
+    "tunnel": "--local --node",
+    "undeploy": "--volumes --plan --yes",
+    "uninstall": "--without --plan --yes --force --without-keys",
+    "update": "--plan --now --json --force",
+    "user-data": "--role --merge --secrets --restore",
+    "validate": "--cluster-file --machines --servers --json --try",
+    "verify-image": "--root --json",
     "volumes-here": "--tidy",
-}
-#: Those that release 0.4.0 has added, all to commands that had none.
-FLAGS_OF_0_4 = {
-    "exec": "--node",
-    "help": "--all",
-    "reboot": "--plan --force --timeout --yes",
-    "restore": "--at --from --node --as --keep --empty --machines --rehearse --file --servers "
-    "--program --open --plan --yes --list --json --directory --ask",
     "wait-for-volumes": "--directory",
 }
-#: All flags of the commands to which release 0.5.0 has added some.
-FLAGS_OF_0_5 = {
-    "bootstrap": "--servers --program --open --restore --plan --destroyed --yes --machines",
-    "deploy": "--name --plan --timeout",
-    "move": "--plan --yes --directory --ask",
-    "uninstall": "--without --plan --yes --force --without-keys",
-}
-#: All flags of the commands to which release 0.6.0 has added some.
-FLAGS_OF_0_6 = {
-    "deploy": "--name --plan --timeout --prune --profile --env-file --json --print-fixes",
-    "ps": "--json",
-    "restore": f"{FLAGS_OF_0_4['restore']} --backup-first",
-    "rollback": "--list --to --plan --yes --timeout",
-    "self-test": "--json",
-    "tunnel": "--local --node",
-    "undeploy": "--verbose --volumes --plan --yes",
-}
 
 
-def action_of(parser: Parser, typed: str) -> argparse.Action:
-    word = parser._with_current_name(typed)
-    if word in parser._option_string_actions:
-        return parser._option_string_actions[word]
-    [(action, *_)] = parser._get_option_tuples(word)
-    assert isinstance(action, argparse.Action)
-    return action
+def test_released_flags_remain(parsers: dict[str, Parser]) -> None:
+    for command, flags in RELEASED_FLAGS.items():
+        assert set(flags.split()) <= parsers[command]._option_string_actions.keys(), command
 
 
 @pytest.mark.parametrize(
-    ("command", "released"),
+    "words",
     [
-        *RELEASED_FLAGS.items(),
-        *(
-            (command, f"{RELEASED_FLAGS.get(command, '')} {added}")
-            for command, added in ADDED_FLAGS.items()
-        ),
-        *FLAGS_OF_0_4.items(),
-        *FLAGS_OF_0_5.items(),
-        *FLAGS_OF_0_6.items(),
+        "update --check",
+        "diagnose --wait=60",
+        "backup demo --restore-object secret/db",
+        "backup demo --bring-back secret/db",
+        "backup demo --node worker1",
+        "bootstrap demo machines.txt --restore demo.backup",
+        "changes --take-back /etc/hosts",
+        "changes --remember",
+        "changes --sketch",
+        "picture",
+        "mend-rows",
     ],
 )
-def test_released_flags_keep_their_abbreviations(
-    command: str, released: str, parsers: dict[str, Parser]
-) -> None:
-    flags = ["--help", *released.split()]
-    for flag in flags:
-        for length in range(len("--x"), len(flag) + 1):
-            typed = flag[:length]
-            if [other for other in flags if other.startswith(typed)] == [flag]:
-                is_same = action_of(parsers[command], typed) is action_of(parsers[command], flag)
-                assert is_same, f"{typed} meant {flag}: add new options after the released ones"
+def test_a_removed_spelling_is_an_error(words: str, capsys: Out) -> None:
+    assert "--help" in error_line(words, capsys)
 
 
-def test_an_ambiguous_abbreviation_goes_to_the_first_option() -> None:
-    parser = Parser()
-    parser.add_argument("--program")
-    parser.add_argument("--plan", action="store_true")
-    assert vars(parser.parse_args(["--p", "file", "--pl"])) == {"program": "file", "plan": True}
-    assert parser.parse_args(["--p=file"]).program == "file"
+def test_only_an_unambiguous_abbreviation_works(capsys: Out) -> None:
+    assert make_parser(["push"]).parse_args(["push", "demo", "--pl"]).plan
+    assert "--plan, --program" in error_line("push demo --p", capsys)
 
 
 def test_the_manual_page_and_the_completions_have_no_internal_commands() -> None:

@@ -98,7 +98,7 @@ def test_a_file_without_a_role_is_judged_by_its_name(
 
 def test_the_advice_for_a_partial_file_finds_it_valid(capfd: Out) -> None:
     write({"demo/cluster.yaml": PARTIAL})
-    assert main(["validate", "--cluster", "demo/cluster.yaml"]) == Exit.BAD_SPEC
+    assert main(["validate", "--cluster-file", "demo/cluster.yaml"]) == Exit.BAD_SPEC
     command = capfd.readouterr().err.rpartition(": nodeagent ")[2].strip(")\n")
     assert main(command.split()) == Exit.OK
     assert capfd.readouterr().out == "demo/cluster.yaml: valid\n"

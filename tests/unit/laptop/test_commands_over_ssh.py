@@ -13,7 +13,6 @@ from typing import BinaryIO
 
 import pytest
 
-from nodeagent import cli
 from nodeagent.cli import main
 from nodeagent.commands.cluster_argument import open_cluster
 from nodeagent.core import json_records, paths
@@ -163,10 +162,9 @@ def test_an_unclear_answer_is_no_crash(
         ("drain --force demo worker9 --timeout 20", "drain --timeout=20 --force worker9"),
         ("update demo --now", "update --now"),
         ("backup demo --now", "backup --now"),
-        ("backup demo --restore-object secret/db", "backup --bring-back=secret/db"),
         (
-            f"backup demo --restore-object secret/db {BACKUP}",
-            f"backup {BACKUP_PATH} --bring-back=secret/db",
+            f"restore demo secret/db --file {BACKUP}",
+            f"restore --directory=demo --file={BACKUP_PATH} secret/db",
         ),
     ],
 )
@@ -228,7 +226,11 @@ def test_data_on_a_node_stops_a_command_here_whichever_release_the_servers_have(
         ("backup --download here", "--download needs the cluster directory"),
         ("backup demo --unpack here", "--unpack is for a file on this computer"),
         (f"backup demo ../{BACKUP} --download here", "is not a name that"),
-        ("backup demo --restore-object db", "needs KIND/NAME"),
+        (f"restore demo db --file {BACKUP}", "or KIND/NAME"),
+        (f"restore demo volume/db --file {BACKUP}", "or KIND/NAME"),
+        (f"restore demo secret/db --file ../{BACKUP}", "is not a name that"),
+        (f"restore demo secret/db --file {BACKUP} --at 2026-01-01", "--at cannot be combined"),
+        (f"restore demo secret/db --file {BACKUP} --secrets keys", "only on a server"),
     ],
 )
 def test_a_mistake_gets_one_sentence(
@@ -279,9 +281,9 @@ def test_one_nodes_steps_say_where_to_run_the_fix(machines: Machines, capfd: Out
         ("--since @1000", "server1", "changes --cluster --since=@1000 --json"),
         ("--node worker1", "worker1", "changes --json"),
         ("--node worker1 --like digest", "worker1", "changes --like=- --json"),
-        ("--node worker1 --digest", "worker1", "changes --sketch"),
-        ("--node worker1 --record-baseline", "worker1", "changes --remember"),
-        ("--node worker1 --revert /etc/hosts", "worker1", "changes --take-back=/etc/hosts"),
+        ("--node worker1 --digest", "worker1", "changes --digest"),
+        ("--node worker1 --record-baseline", "worker1", "changes --record-baseline"),
+        ("--node worker1 --revert /etc/hosts", "worker1", "changes --revert=/etc/hosts"),
     ],
 )
 def test_changes_shows_what_has_changed_on_a_node(
@@ -312,7 +314,7 @@ def test_drain_uses_the_host_name_and_advises_for_this_computer(
 
 
 @pytest.mark.usefixtures("machines")
-@pytest.mark.parametrize("verb", ["drain", "backup"])
+@pytest.mark.parametrize("verb", ["drain", "restore"])
 def test_on_a_node_a_single_word_is_no_cluster(
     verb: str, monkeypatch: pytest.MonkeyPatch, capfd: Out
 ) -> None:
@@ -320,8 +322,7 @@ def test_on_a_node_a_single_word_is_no_cluster(
     paths.SPEC.touch()
     Path("worker1").mkdir()
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    options = ["--restore-object", "secret/db"] if verb == "backup" else []
-    assert main([verb, "worker1", *options]) == Exit.NOT_ROOT
+    assert main([verb, "worker1"]) == Exit.NOT_ROOT
     assert f"sudo nodeagent {verb}" in capfd.readouterr().err
 
 
@@ -337,11 +338,6 @@ def test_update_lists_with_advice_for_this_computer(machines: Machines, capfd: O
     machines.answers["update --json"] = RemoteResult(Exit.BLOCKED, "", "nodeagent: no window\n")
     assert main(["update", "demo"]) == Exit.BLOCKED
     assert "to demo/cluster.yaml, and run nodeagent push demo" in capfd.readouterr().err
-
-
-@pytest.mark.parametrize("former", ["--check", "--c"])
-def test_the_former_name_of_plan_works(former: str) -> None:
-    assert cli.make_parser(["update"]).parse_args(["update", former]).plan
 
 
 # -- backup

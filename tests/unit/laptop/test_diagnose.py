@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from nodeagent import cli
 from nodeagent.cli import main
 from nodeagent.commands import diagnose
 from nodeagent.core import paths
@@ -252,21 +251,6 @@ def test_wait_outlasts_a_reboot(options: list[str], machines: Machines, capfd: O
     machines.clock.on_wait = machines.off.clear
     assert main(["diagnose", "--wait", "demo", *options]) == Exit.OK
     assert capfd.readouterr().err.count("\n") == 1
-
-
-@pytest.mark.parametrize(
-    ("words", "timeout", "directory"),
-    [
-        ("--wait 60", 60, "None"),
-        ("--wait=90", 90, "None"),
-        ("--w 2.5 demo", 2.5, "demo"),
-        ("--wait demo", None, "demo"),
-        ("demo --wait --timeout 5", 5, "demo"),
-    ],
-)
-def test_wait_still_takes_seconds(words: str, timeout: float | None, directory: str) -> None:
-    parsed = cli.make_parser(["diagnose"]).parse_args(["diagnose", *words.split()])
-    assert (parsed.wait, parsed.timeout, str(parsed.directory)) == (True, timeout, directory)
 
 
 PROMOTE = "docker node promote worker1  # on a server"

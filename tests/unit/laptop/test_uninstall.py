@@ -36,21 +36,17 @@ def test_later_servers_leave_and_the_manager_counts_only_itself() -> None:
     assert laptop["alder"].settings["servers"] == 1
 
 
-@pytest.mark.parametrize("option", ["is_keyless", "is_forced"])
-def test_a_directory_that_cannot_identify_its_cluster_needs_an_option(option: str) -> None:
+def test_a_directory_that_cannot_identify_its_cluster_needs_an_option() -> None:
     laptop = Laptop(is_secured=True).clone()
     with pytest.raises(RefusedError, match=r"neither keys nor fingerprints.* add --without-keys"):
         uninstall.run(laptop.pusher, uninstall.UninstallRequest(is_confirmed=True))
     assert laptop["alder"].is_installed
-    uninstall.run(
-        laptop.pusher, uninstall.UninstallRequest((), is_confirmed=True, **{option: True})
-    )
+    uninstall.run(laptop.pusher, uninstall.UninstallRequest((), is_confirmed=True, is_keyless=True))
     assert not laptop["alder"].is_installed
 
 
-def test_force_for_the_data_of_an_adopted_swarm_does_not_replace_the_keys() -> None:
+def test_force_does_not_replace_the_keys() -> None:
     laptop = Laptop(is_secured=True).clone()
-    laptop["alder"].reported["adoption_json"] = "{}"
     with pytest.raises(RefusedError, match="add --without-keys"):
         uninstall.run(laptop.pusher, uninstall.UninstallRequest(is_confirmed=True, is_forced=True))
 

@@ -19,7 +19,7 @@ GOOD = "cluster: demo\nservers: 3\naddress: 10.10.0.0/16\njoin: [10.10.0.11]\n"
 def validate(tmp_path: Path, text: str, *options: str) -> int:
     file = tmp_path / "cluster.yaml"
     file.write_text(text)
-    return cli.main(["validate", "--cluster", *options, str(file)])
+    return cli.main(["validate", "--cluster-file", *options, str(file)])
 
 
 @pytest.mark.parametrize(
