@@ -93,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.plan:
         say(PLAN_ENDING)
         return Exit.OK
-    check_self_tests(bootstrap.shell, [target], say)
+    check_self_tests(bootstrap.shell, [target])
     say(Done(f"{target.name} is ready, and in {directory.machines_file}."))
     if listed and listed.login != target.login:
         _print_context_if_outdated(cluster, listed, target)

@@ -35,9 +35,7 @@ STEP_STATE_BY_HEALTH = {"passing": "done", "warning": "waiting", "critical": "fa
 # (a redirect to `a/b`, with 307 in newer builds), or that has control characters. Its catalogue
 # accepts any name, from any node.
 INVALID_NAME_STATUSES = (301, 307, 400)
-NO_SERVICES_MESSAGE = (
-    "no container publishes a port; or their nodes have `services: off`, or an older nodeagent"
-)
+NO_SERVICES_MESSAGE = "no container publishes a port; or their nodes have `services: off`"
 
 
 def add_to(commands: Any) -> None:

@@ -72,8 +72,6 @@ from nodeagent.shared.reports.diagnose_report import (
 
 TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
 _UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}
-# Release 0.2.0 names a service only in the cause (its nodeagent/diagnose/use/checks.py).
-_LEGACY_SERVICE = re.compile(r"service (\S+) ")
 LEFT_OUT = "its commands for other machines are left out, because a worker has written them"
 
 
@@ -123,7 +121,7 @@ class _JsonResult(JsonResult):
     layer: str
     risk: str
     look: tuple[str, ...] = ()
-    service: str | None = None  # None from 0.2.0
+    service: str
     peer: str = ""
     nodes: tuple[str, ...] = ()
 
@@ -226,17 +224,8 @@ def _parse_report(data: Any) -> NodeReport:
     return NodeReport(verdict, report.duration_ms / 1000, data, report.services)
 
 
-def _service_of(entry: _JsonResult) -> str:
-    if entry.service is not None:
-        return entry.service
-    named = _LEGACY_SERVICE.match(entry.cause)
-    return named[1] if named and entry.id in (TASKS_CHECK, "use.aside") else ""
-
-
 def _risk_of(entry: _JsonResult) -> Risk:
-    """Return the fix's risk. Release 0.2.0 reports `safe` when the risk was never stated."""
-    if entry.service is None and entry.risk == "safe":
-        return "unknown"
+    """Return the fix's risk; a later release may have more kinds."""
     return next((risk for risk in RISK_SENTENCES if risk == entry.risk), "unknown")
 
 
@@ -251,7 +240,7 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
         evidence=entry.evidence,
         fix=tuple(Fix(line, _risk_of(entry)) for line in entry.fix),
         look=entry.look,
-        service=_service_of(entry),
+        service=entry.service,
         peer=entry.peer,
         nodes=entry.nodes,
         confidence=_UNPROVED.get(entry.confidence, "proved"),
@@ -451,7 +440,6 @@ def _concerns_service(finding: ClusterFinding, managers_verdict: Verdict) -> boo
 def _each_service_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
     """Keep one node's findings for each failing service, preferably a server's (the newest).
 
-    Findings that list nodes are preferred, because release 0.2.0 lists neither nodes nor causes.
     Among workers, only the worker on which the service fails knows the details.
     """
     failures = [each for each in findings if each.is_service_failure]
@@ -465,9 +453,9 @@ def _each_service_once(findings: Sequence[ClusterFinding]) -> list[ClusterFindin
     ]
 
 
-def _reporter_rank(each: ClusterFinding) -> tuple[bool, bool, bool]:
+def _reporter_rank(each: ClusterFinding) -> tuple[bool, bool]:
     is_own = each.is_from_server or each.machines[0].name in each.finding.nodes
-    return not each.is_from_server, not each.finding.nodes, not is_own
+    return not each.is_from_server, not is_own
 
 
 def _each_drained_node_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
@@ -603,8 +591,8 @@ def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: Clust
 def _observes(finding: ClusterFinding, machine: Target, state: ClusterStatus) -> bool:
     """Whether this is another node's finding about the machine.
 
-    `Finding.nodes` lists the nodes that a finding is about. Only if it is empty, as in release
-    0.2.0, is the finding's text searched for the machine's names and addresses.
+    `Finding.nodes` lists the nodes that a finding is about. Only if it is empty is the finding's
+    text searched for the machine's names and addresses.
     """
     if finding.check.id not in OBSERVED_CHECKS or finding.status == "info":
         return False

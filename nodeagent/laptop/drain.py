@@ -37,7 +37,7 @@ def drain_node(
     node = _node_name(cluster, state, name, may_be_gone=is_back or is_forced)
     if not is_back:
         wait_until_unused(RemoteConsul(cluster, [server]), node, timeout_s, is_forced=is_forced)
-    if listed and not (is_back or is_forced):  # a server of an earlier release would not check
+    if listed and not (is_back or is_forced):  # 0.6.0 would overlook anonymous volumes
         _check_data(cluster, server, listed[0])
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:

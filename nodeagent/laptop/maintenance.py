@@ -13,14 +13,14 @@ waits for them.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, LoginError, NodeagentError, RefusedError
+from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.quantities import DAY_S
@@ -35,7 +35,6 @@ from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
 from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S
-from nodeagent.laptop.ssh.readiness import NodeStatus
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import threads
@@ -82,16 +81,6 @@ if [ -e {paths.PUSH_DRAINED} ]; then
     nodeagent drain --back
     rm {paths.PUSH_DRAINED}
 fi
-"""
-# An agent of an earlier release waits for the lock even if it is held for its own node, and reports
-# that in these words. The script performs the pending restart for it. $1 is "once" if the node's
-# spec allows a reboot.
-LEGACY_WAIT = "another node to restart its Engine"
-LEGACY_RESTART_SCRIPT = f"""
-if [ "$1" = once ] && [ "$(cat {paths.KERNEL_REBOOT})" = "$(cat {paths.BOOT_ID})" ]; then
-    exec systemctl reboot --no-block
-fi
-exec systemctl restart --no-block {paths.ENGINE_UNIT}
 """
 
 
@@ -271,17 +260,6 @@ class Maintenance:
                     self.consul.destroy_session(lock.entry.session)
                     self.consul.transact(Op("delete", self.keys.awaited_services))
 
-    def watch_status(self, machine: Target, *, may_reboot: bool) -> Iterator[NodeStatus]:
-        """As `SshInstaller.watch_status`, for the node that is out of service."""
-        was_waiting = False
-        for status in self.cluster.watcher.watch_status(machine, self.timeout_s):
-            is_waiting = bool(self._session) and LEGACY_WAIT in status.message
-            if is_waiting and not was_waiting:
-                with contextlib.suppress(LoginError):  # a reboot may close the connection first
-                    self.call(machine, LEGACY_RESTART_SCRIPT, "once" if may_reboot else "")
-            was_waiting = is_waiting
-            yield status
-
     def call(
         self, machine: Target, script: str, *arguments: str, stdin: bytes = b""
     ) -> RemoteResult:
@@ -372,15 +350,12 @@ class Maintenance:
         return ()
 
     def _acquire(self, outage: Outage, lock: MaintenanceLock) -> bool:
-        key, slot = self.keys.restart_lock, lock.slot_entry
+        key = self.keys.restart_lock
         self.consul.servers.sort(key=outage.machine.__eq__)  # a session ends if its server leaves
         self.lock.confirm()
         session = self.consul.create_session(key, LOCK_TTL_S)
         value = f"{outage.node} {self.command} {self.lock.owner}"
         ops = [*lock.unchanged, Op("delete", key), Op("lock", key, value, session=session)]
-        if slot.index:  # a server of an earlier release checks only this key to assign the slot
-            changed = slot.value.rstrip() if slot.value.endswith(" ") else f"{slot.value} "
-            ops.append(Op("set", self.keys.update_slot, changed))
         self._session = session  # first, so that an interruption releases it
         if not self.consul.transact(*ops):
             self._release()

@@ -21,7 +21,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import RECORD_LIFETIME_S, Maintenance, Outage
 from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, refuse_too_old
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
@@ -97,6 +97,7 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
         if not state.is_node:
             raise RefusedError(f"{machine.name} is not a node: name the other machines")
         node_state.refuse_paused(cluster, machine, state)
+        refuse_too_old(cluster, machine.name, state.version)
         if state.has_autolock:
             log_in = shell_command("nodeagent", "ssh", cluster.directory.path, machine.name)
             raise RefusedError(
@@ -179,7 +180,7 @@ def _reboot(maintenance: Maintenance, outage: Outage, reboots: _Reboots) -> None
         with contextlib.suppress(LoginError):  # the machine may close the connection first
             maintenance.call(machine, REBOOT_SCRIPT)
         _wait_for_other_boot(cluster, machine, boot_id, timeout_s)
-    for status in maintenance.watch_status(machine, may_reboot=False):
+    for status in cluster.watcher.watch_status(machine, maintenance.timeout_s):
         if status.state == "ready":
             return
     raise _not_back_error(

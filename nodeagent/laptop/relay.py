@@ -82,16 +82,15 @@ def run_on_server(
     """
     server = _find_server(cluster)
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
-    if exit_code == Exit.USAGE:
-        _refuse_earlier_release(cluster, server, subcommand)
-    return exit_code
+    if any(word.startswith("--file=") for word in words):
+        _require_restore_option(cluster, server, "KIND/NAME --file")
+    return follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
 
 
 def download_sender(cluster: RemoteCluster, words: Sequence[str]) -> Producer:
     """Return a command that writes the stream of `restore --download` from a server."""
     server = _find_server(cluster)
-    _refuse_earlier_release(cluster, server, "restore", "--download")
+    _require_restore_option(cluster, server, "--download")
     words = ["restore", f"--directory={cluster.directory.path}", *words]
     return lambda output: cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
 
@@ -107,12 +106,10 @@ def _find_server(cluster: RemoteCluster) -> Target:
         raise
 
 
-def _refuse_earlier_release(
-    cluster: RemoteCluster, server: Target, subcommand: str, option: str = ""
-) -> None:
-    """Raise RefusedError if a server's release lacks this command, or this option of it."""
+def _require_restore_option(cluster: RemoteCluster, server: Target, option: str) -> None:
+    """Raise RefusedError if a server's `restore` lacks this option, as that of 0.6.0 does."""
     known = cluster.shell.call(
-        server.ssh, RUN_NODEAGENT, "help", subcommand, timeout_s=COMMAND_TIMEOUT_S
+        server.ssh, RUN_NODEAGENT, "help", "restore", timeout_s=COMMAND_TIMEOUT_S
     )
     if known.exit_code != 0 or option not in known.output:
         upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")

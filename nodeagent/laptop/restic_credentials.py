@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, Problem, SpecError
+from nodeagent.core.errors import HostError, Problem, SpecError
 from nodeagent.laptop.deploy.read.variables import read_env_file, read_text
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -105,9 +105,7 @@ def try_storage(
     result = cluster.shell.call(
         server.ssh, TRY_SCRIPT, stdin=f"{address}\n".encode() + content, timeout_s=READY_TIMEOUT_S
     )
-    if result.exit_code == Exit.USAGE:
-        cluster.say(f"{server.name}: has an earlier release, and cannot test it")
-    elif result.exit_code != 0:
+    if result.exit_code != 0:
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
         push = shell_command("nodeagent", "push", cluster.directory.path)

@@ -148,13 +148,19 @@ def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterStatus]:
     return server, state
 
 
-def find_unlisted_nodes(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, str]:
-    """Return the role of each live node that is missing from machines.txt, by name."""
+def known_state(cluster: RemoteCluster, servers: Sequence[Target]) -> ClusterStatus | None:
+    """Return the cluster as the first of these servers that answers sees it; None if none does."""
     for server in servers:
         with contextlib.suppress(HostError):
-            unlisted = ask_cluster_state(cluster, server).unlisted(cluster.machines)
-            return {node.name[:64]: node.role for node in unlisted if node.state != "missing"}
-    return {}
+            return ask_cluster_state(cluster, server)
+    return None
+
+
+def find_unlisted_nodes(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, str]:
+    """Return the role of each live node that is missing from machines.txt, by name."""
+    state = known_state(cluster, servers)
+    unlisted = state.unlisted(cluster.machines) if state else ()
+    return {node.name[:64]: node.role for node in unlisted if node.state != "missing"}
 
 
 def describe_unlisted(cluster: RemoteCluster, names: Iterable[str], outcome: str) -> str:

@@ -13,6 +13,7 @@ from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     RemoteCommandFailed,
     query_json,
+    refuse_too_old,
     run_command,
 )
 from nodeagent.laptop.status import find_server
@@ -78,14 +79,11 @@ def _next_action(sentence: str, update_now_command: str) -> NextAction:
 
 def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
     """Request a rolling update of all nodes now, without waiting for the window."""
-    server, _ = find_server(cluster)
+    server, state = find_server(cluster)
+    for node in state.nodes:
+        refuse_too_old(cluster, node.name, node.version)
     disruption.check(cluster, [(each, "drain") for each in cluster.machines], is_forced=is_forced)
-    try:
-        run_command(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
-    except RemoteCommandFailed as error:
-        if not is_forced or error.exit_code != Exit.USAGE:
-            raise
-        run_command(cluster, server, "update", "--now")  # an earlier release, which needs no flag
+    run_command(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
     cluster.say(
         f"to follow them: {shell_command('nodeagent', 'status', cluster.directory.path, '--watch')}"

@@ -1,7 +1,7 @@
 """The maintenance lock in Consul, which lets only one node at a time be out of service.
 
 Agents, the rolling update and the commands on your computer all read it through this module. It is
-stored in the two keys that earlier releases respect, so it also excludes their nodes:
+stored in the two keys:
 
 - `KvKeys.restart_lock` is held with a session. Its value is `NODE` if that node's agent is
   restarting a daemon, and `NODE COMMAND OWNER` if a command has taken the node out of service.
@@ -71,7 +71,7 @@ class MaintenanceLock:
 
     @property
     def holders(self) -> list[Holder]:
-        """Two holders if a node restarts during its update, or an earlier release has raced."""
+        """Two holders if a node restarts during its update."""
         holders = []
         if self.entry.session:
             found = _VALUE.fullmatch(self.entry.value[:300])

@@ -32,7 +32,6 @@ from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import (
-    MIN_SAVE_FORMAT,
     RegistryLogins,
     VolumeRestore,
     WantedVolume,
@@ -110,8 +109,7 @@ class Move:
                 f"the Swarm has no service {self.subject}: see docker service ls. For a volume, "
                 "write volume/NAME"
             )
-        outdated = records.outdated(*records.nodes, needed=MIN_SAVE_FORMAT)
-        volume_plan.refuse_outdated(outdated, self.directory)
+        volume_plan.refuse_too_old(records, *records.nodes)
         return records, swarm
 
     def _command(self, node: str) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ pool, the checks in Consul's catalogue, the Swarm's node list, and Consul's KV s
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.markers import GracePeriod
@@ -22,7 +22,6 @@ from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entries, Entry, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records.drain_records import supports_drains
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -138,24 +137,16 @@ def observe_nodes(
 
 
 def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
-    """Return the cluster's state on the server that handles drains and labels; else None.
-
-    That server is chosen like the acting server, but among the servers whose release supports both.
-    A classic Swarm has no such server.
-    """
+    """Return the cluster's state on the acting server of a native Swarm; else None."""
     if not spec.is_server:
         return None
-    registered = host.consul.registrations(NODE_SERVICE)
-    unsupported = {node for node, service in registered.items() if not supports_drains(service)}
-    # Root on a worker can register anything. Then several servers act, which does no harm.
-    unsupported.discard(host.network.hostname())
-    state = observe_servers(host, excluded=unsupported)
+    state = observe_servers(host)
     if state.acting != state.node or swarm_mode.decide(spec, host, host.engine.info()).is_classic:
         return None
     return observe_nodes(spec, host, state, is_classic=False)
 
 
-def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
+def observe_servers(host: Host) -> MembersState:
     """Return a state with Consul's members and voters, and the acting server chosen among them."""
     node = host.network.hostname()
     passing = host.consul.passing_nodes(NODE_SERVICE)
@@ -169,7 +160,7 @@ def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
     )
     own_members = [member for member in state.members if member.name == node]
     has_vote = any(member.node_id in voters for member in own_members)
-    candidates = state.alive.intersection(state.voters).difference(excluded)
+    candidates = state.alive.intersection(state.voters)
     if candidates & passing:  # else they may all be waiting for this very step
         candidates &= passing
     acting = min(candidates, default="")

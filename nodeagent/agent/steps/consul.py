@@ -140,7 +140,6 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
         forwarders=dns.forwarders(host) if serves_dns else (),
         recursors=host.files.read(paths.CONSUL_RECURSORS),
         has_joined_swarm=swarm_mode is not None,
-        is_classic=(swarm_mode or "").strip() == "classic",
         free_bytes=host.files.free_bytes(paths.STATE),
         hang=hang,
         hang_grace=GracePeriod.observe(host, paths.CONSUL_HUNG),
@@ -233,12 +232,7 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
 def _update_config_and_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan | None:
     """Write the configuration and recreate the container as needed; None if both are right."""
     container = consul_config.container_definition(spec, config, serves_dns=state.serves_dns)
-    # A container from an older release has no /tmp, which is no reason to restart it.
-    without_tmp = consul_config.container_definition(
-        spec, config, serves_dns=state.serves_dns, has_tmp=False
-    )
-    present_definition = state.container.definition if state.container else None
-    is_current = present_definition in (container.definition, without_tmp.definition)
+    is_current = state.container is not None and state.container.definition == container.definition
     changes: list[Change] = []
     if state.config != config:
         validation = _validate_new_config(state, config)
@@ -306,7 +300,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     if unit.active == "failed":
         unit = dataclasses.replace(unit, active="inactive")
     start = units.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
-    return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
+    return start or _update_engine_drop_in(spec, state) or _await_answer_and_reload(spec, state)
 
 
 def _replace_config(state: ConsulState, config: str) -> Plan:
@@ -326,8 +320,8 @@ def _replace_config(state: ConsulState, config: str) -> Plan:
     return change(*changes)
 
 
-def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Update the drop-in that stops Consul's unit when an older release starts the System Engine.
+def _update_engine_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Update the drop-in that stops Consul's unit when the System Engine starts.
 
     The daemon-reload takes half a second, so it comes after the start, while Consul is starting up.
     Returns None if the drop-in is right.

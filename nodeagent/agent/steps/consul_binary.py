@@ -36,7 +36,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 log = logging.getLogger(__name__)
 
 # The drop-in for the System Engine's unit: see `resolve_runtime`. It also loads the image's
-# archive, which is named by its digest, so that a downgrade needs no registry.
+# archive, which is named by its digest, so that the move needs no registry.
 DROP_IN = f"""\
 # Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
 # Engine, as older releases do, has Consul run in it until the next boot.
@@ -262,8 +262,8 @@ def resolve_runtime(spec: Spec, host: Host) -> Spec:
     nodes systemd runs the binary from the image, which saves a second Docker daemon.
 
     A Consul that already runs in the System Engine is not restarted for this, because a server may
-    be the cluster's leader: it moves to systemd at the machine's next boot. An older nodeagent can
-    run Consul only in the System Engine. When it starts that, `DROP_IN` stops Consul's own unit.
+    be the cluster's leader: it moves to systemd at the machine's next boot. It moves the other way
+    if a new image's binary runs only inside that image: `DROP_IN` then stops Consul's own unit.
     """
     if spec.consul.runtime != "container" or _is_in_system_engine(spec, host):
         return spec

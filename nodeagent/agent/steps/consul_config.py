@@ -139,7 +139,6 @@ class ConsulState:
     reload: PendingReload = PendingReload(paths.CONSUL_RELOAD_PENDING)
     needs_no_join: bool = False  # only `retry_join` is outdated, and Consul has a leader without it
     has_joined_swarm: bool = False  # so the cluster's Consul has been bootstrapped
-    is_classic: bool = False  # that Swarm is a classic one
     validation_error: str | None = None  # of the new configuration; "": valid; None: not validated
 
     # Faults
@@ -245,12 +244,8 @@ def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
     if state.config in (None, current):
         return current
     allowing_colons = as_json({**json_text.parse(current), _ALLOW_COLONS_KEY: True})
-    if state.config == allowing_colons:  # left from before an upgrade, and not worth a restart
-        return allowing_colons
-    older = _as_older_releases_write_it(current)
-    if state.config != older or _rejects_classic_swarm_keys(state):
-        return current
-    return older if _was_started_by_older_release(spec, state, older) else current
+    # That key is left from before an upgrade of Consul, and not worth a restart.
+    return allowing_colons if state.config == allowing_colons else current
 
 
 def differs_only_in_join(spec: NodeSpec, state: ConsulState) -> bool:
@@ -261,16 +256,6 @@ def differs_only_in_join(spec: NodeSpec, state: ConsulState) -> bool:
         return bool(present != wanted and {**present, "retry_join": wanted["retry_join"]} == wanted)
     except (ValueError, TypeError):
         return False
-
-
-def _was_started_by_older_release(spec: NodeSpec, state: ConsulState, config: str) -> bool:
-    """Whether a Consul runs here that an older release has started with this configuration."""
-    if spec.consul.runtime == "binary":
-        return state.unit.is_active
-    if state.container is None:
-        return False
-    older = container_definition(spec, config, serves_dns=state.serves_dns, has_tmp=False)
-    return state.container.definition == older.definition
 
 
 def _render_keeping_bootstrap_keys(spec: NodeSpec, state: ConsulState) -> str:
@@ -305,22 +290,6 @@ def _render_keeping_bootstrap_keys(spec: NodeSpec, state: ConsulState) -> str:
     return as_json(config)
 
 
-def _as_older_releases_write_it(text: str) -> str:
-    """Return this configuration as releases up to 0.1.0 write it; Consul may still be using it."""
-    config = json_text.parse(text)
-    config.pop(_ALLOW_COLONS_KEY, None)
-    config["retry_interval"] = JOIN_INTERVAL
-    return as_json(config)
-
-
-def _rejects_classic_swarm_keys(state: ConsulState) -> bool:
-    """Whether this Consul, as older releases configure it, rejects a classic Swarm's KV keys."""
-    if state.agent is None or not state.is_classic:
-        return False
-    patch = re.match(r"1\.21\.(\d+)", state.agent.version)
-    return patch is not None and int(patch[1]) >= 5
-
-
 def render_recursors(state: ConsulState, version: str) -> str | None:
     """Return the text of recursors.json, Consul's upstream DNS servers; None for no file.
 
@@ -335,20 +304,16 @@ def render_recursors(state: ConsulState, version: str) -> str | None:
     return as_json({"recursors": list(state.forwarders)})
 
 
-def container_definition(
-    spec: NodeSpec, config: str, *, serves_dns: bool = False, has_tmp: bool = True
-) -> Container:
+def container_definition(spec: NodeSpec, config: str, *, serves_dns: bool = False) -> Container:
     """Return the definition of Consul's container.
 
-    It sees the host's network and its own directories. Consul creates snapshots in `/tmp`, which
-    the containers of older releases lack.
+    It sees the host's network and its own directories. Consul creates snapshots in `/tmp`.
     """
     binds = [
         f"{paths.CONSUL_CONFIG.parent}:{CONTAINER_CONFIG}:ro",
         f"{paths.CONSUL_DATA}:/consul/data",
+        f"{paths.CONSUL}/tmp:/tmp",
     ]
-    if has_tmp:
-        binds.append(f"{paths.CONSUL}/tmp:/tmp")
     config_digest = hashlib.sha256(config.encode())
     return Container(
         name=CONTAINER,

@@ -4,9 +4,8 @@ A machine that leaves the Swarm and joins again is a new node there: active, and
 Services that are pinned to a label would never run, and a drained machine would receive tasks. The
 old entry may be gone by the time a server notices, so each server saves what it sees in Consul.
 
-Every server does this, because the acting server of the step `members` may run an earlier release.
-All servers write the same value, by compare-and-set. Other releases read the records too, and need
-all four fields.
+Every server does this, and all write the same value, by compare-and-set. Other releases read the
+records too, and need all four fields.
 
 The servers also tell a node when the Swarm has removed it, which its own Engine never reports: the
 Engine keeps running as a worker, or waits for managers that no longer know it.

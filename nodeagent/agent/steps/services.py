@@ -57,7 +57,6 @@ class ServicesState:
     is_classic: bool = False
     manager: ManagerInfo | None = None  # of a classic Swarm; None while it does not answer
     token_digest: str = ""  # of this node's token in Consul; "" without one
-    release_digest: str = ""  # of nodeagent's file, if this server serves it to others
     own_mtu: int = mtu.DEFAULT_MTU
     recorded_mtu: str = ""  # the cluster's, in Consul
     cached_mtu: str | None = None  # the copy of it on this disk
@@ -74,9 +73,6 @@ def observe(spec: NodeSpec, host: Host) -> ServicesState:
     if is_classic and spec.is_server:
         with contextlib.suppress(HostError):
             manager = host.manager.info(address)
-    release_digest = ""
-    if spec.is_server and "nodeagent" in spec.updates.packages:
-        release_digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
     mtu_key = KvKeys(spec.key_prefix).mtu
     registered = host.consul.services()
     # Consul lists no services to a token that it denies, so a healthy node is spared the request.
@@ -88,7 +84,6 @@ def observe(spec: NodeSpec, host: Host) -> ServicesState:
         is_classic=is_classic,
         manager=manager,
         token_digest=node_token_digest(host.files),
-        release_digest=release_digest,
         own_mtu=mtu.read_node_mtu(host),
         recorded_mtu=readable_entries(spec, host).get(mtu_key, ABSENT).value,
         cached_mtu=host.files.read(paths.CLUSTER_MTU),
@@ -132,7 +127,6 @@ def diff(spec: NodeSpec, state: ServicesState) -> Plan:
         state.engine,
         state.manager,
         state.token_digest,
-        state.release_digest,
         state.own_mtu,
     )
     if state.is_adopted:
@@ -157,20 +151,15 @@ def desired_services(
     engine: EngineInfo,
     classic_manager: ManagerInfo | None = None,
     token_digest: str = "",
-    release_digest: str = "",
     own_mtu: int = mtu.DEFAULT_MTU,
 ) -> tuple[Service, ...]:
     """Return the services that this node offers, the Swarm manager first.
 
     A classic Swarm's manager has its role as a tag, so that clients find the primary by SRV.
-    `token_digest` is the result of `node_token_digest`. `release_digest` is the digest of the
-    nodeagent file that this server serves to others.
+    `token_digest` is the result of `node_token_digest`.
     """
     node_id = engine.swarm.node_id
     token_meta = {"access": token_digest} if token_digest else {}
-    # For acting servers of release 0.1.0. Later ones read it from a key that only servers can
-    # write.
-    release_meta = {"release": release_digest} if release_digest else {}
     build_meta = {"build": __build__} if __build__ else {}
     mtu_meta = {"mtu": str(own_mtu)} if own_mtu < mtu.DEFAULT_MTU else {}
     node = Service(
@@ -182,7 +171,6 @@ def desired_services(
             "version": __version__,
             "swarm_node": node_id,
             **token_meta,
-            **release_meta,
             **build_meta,
             **mtu_meta,
             **(DRAIN_SUPPORT_META if spec.is_server else {}),

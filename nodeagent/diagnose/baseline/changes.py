@@ -48,7 +48,6 @@ class ReportedChange(TypedDict):
     sentence: str
     at: float  # in s since 1970: when it was made, or else first seen; 0: first seen now
     is_harmless: bool  # this kind of change breaks nothing, such as a rule that accepts more
-    take_back: list[str]  # always empty; earlier releases need the key to open a bundle
 
 
 def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[ReportedChange]:
@@ -86,7 +85,6 @@ def report_difference(difference: ItemDifference, seen_at: float) -> ReportedCha
         "sentence": describe_change(difference),
         "at": made_at or seen_at,
         "is_harmless": _is_harmless(difference),
-        "take_back": [],
     }
 
 

@@ -29,7 +29,7 @@ class Item(NamedTuple):
 
     value: str = ""
     at: float = 0.0  # when it last changed, in s since 1970; 0 if unknown
-    detail: str = ""  # a file's text; of a rule or port, what earlier releases need to revert it
+    detail: str = ""  # a file's text
 
 
 Items = dict[str, Item]  # by name

@@ -48,7 +48,6 @@ class Peers(TypedDict):
     engines: dict[str, str]  # on the port of the Engines' gossip
     failed: list[str]  # members that Consul reports as failed; they are not probed
     joins_by_name: bool
-    neighbours: dict[str, bool]  # always empty; earlier releases need the key to open a bundle
 
 
 def _probe_peers(context: Context) -> Peers:
@@ -86,7 +85,6 @@ def _probe_peers(context: Context) -> Peers:
         "asked": results,
         "failed": [member for member in failed_members if member not in (own_address, *results)],
         "joins_by_name": len(servers) < len(other_servers),
-        "neighbours": {},
     }
 
 

@@ -24,7 +24,7 @@ from nodeagent.shared.fixes import A_SERVER, Fixes, restarts
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK, ServiceVerdict, select_results
 
-ACKNOWLEDGE_S = 5.0  # an agent of an earlier release never does
+ACKNOWLEDGE_S = 5.0  # for an agent that runs
 POLL_S = 0.25
 
 MAX_ASKED_NODES = 20
@@ -73,8 +73,8 @@ def with_task_nodes(
         own,
         verdict=Verdict(tuple(results), waits_for),
         summary=unknown or own.summary,
-        not_examined=f"its containers on {join_names(silent)}, whose agent was not asked, does not "
-        "run, or is of an earlier release"
+        not_examined=f"its containers on {join_names(silent)}, whose agent was not asked or does "
+        "not run"
         if silent
         else "",
     )

@@ -23,7 +23,6 @@ from nodeagent.agent.features.service_failures.records import (
     NodeReports,
     SwarmSnapshot,
     TaskReport,
-    parse_legacy_record,
 )
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
@@ -416,25 +415,14 @@ def _own_reports(context: Context) -> Mapping[str, TaskReport]:
 
 
 def _unreported_failures(context: Context) -> list[MissingTasks]:
-    """Return what a worker knows itself while no server reports a failure.
-
-    The servers may be of 0.2.0, or their agents may not run.
-    """
+    """Return what a worker knows itself while the servers' agents report no failure."""
     record = context.cached(_read_record)
     if record.failures or context.cached(list_services) is not None:
         return []
-    key = KvKeys(context.spec.key_prefix).unschedulable_tasks if context.spec else ""
-    lost_tasks, names = parse_legacy_record(read_consul_key(context, key) if key else "")
-    missing = _logged_failures(context, names, record.written_at)
-    for node, service, error in lost_tasks:
-        if node == short_hostname(context.probes.hostname()):
-            missing[service] = MissingTasks(service=service, count="", error=error, is_new=False)
-    return list(missing.values())
+    return list(_logged_failures(context, record.written_at).values())
 
 
-def _logged_failures(
-    context: Context, known_names: dict[str, str], since: float
-) -> dict[str, MissingTasks]:
+def _logged_failures(context: Context, since: float) -> dict[str, MissingTasks]:
     """Return the services whose tasks have failed here after `since`, by the Engine's log."""
     errors: dict[str, list[tuple[float, str]]] = {}
     recent = ("--since", f"-{FAILED_WITHIN_S:.0f}s")
@@ -443,7 +431,7 @@ def _logged_failures(
             if parse_timestamp(at) > since:
                 errors.setdefault(service_id, []).append((parse_timestamp(at), error))
     containers = context.cached(read_containers)
-    names = known_names | {each["service_id"]: each["service"] for each in containers}
+    names = {each["service_id"]: each["service"] for each in containers}
     running = {each["service_id"] for each in containers if each["state"] == "running"}
     missing = {}
     for service_id, failures in errors.items():

@@ -65,7 +65,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         say(PLAN_ENDING)
         return Exit.OK
     if request.source is None:  # a restore first brings back the data, which needs no container
-        containers.check_self_tests(bootstrap.shell, request.targets, say)
+        containers.check_self_tests(bootstrap.shell, request.targets)
     count = len(request.targets)
     say("The node is ready." if count == 1 else f"All {count} nodes are ready.")
     cluster = bootstrap.listed_cluster()
@@ -79,7 +79,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         exit_code = follow_command(cluster, server, "wait-for-volumes", *options) or exit_code
         if exit_code:  # its advice must be the last thing on the screen
             return exit_code
-        containers.check_self_tests(bootstrap.shell, request.targets, say)
+        containers.check_self_tests(bootstrap.shell, request.targets)
     if request.source is not None and directory.is_rehearsal():
         status = shell_command("nodeagent", "status", directory.path)
         say(f"The rehearsal has succeeded. To look at it: {status}")

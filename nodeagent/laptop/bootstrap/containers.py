@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from nodeagent.core import port_numbers
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.wrap_text import columns, fix_columns, wrap_paragraph
 from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
@@ -53,9 +53,7 @@ def check_firewalls(
         raise RefusedError(f"{_describe(heading, targets, failures)}\n{on_purpose}")
 
 
-def check_self_tests(
-    shell: RemoteShell, targets: Sequence[Target], say: Callable[[str], None]
-) -> None:
+def check_self_tests(shell: RemoteShell, targets: Sequence[Target]) -> None:
     """Wait for the self-test of these ready nodes; raises RefusedError if one fails.
 
     A node that has failed before is tested again.
@@ -64,9 +62,6 @@ def check_self_tests(
 
     def wait_for(target: Target) -> None:
         answer = shell.call(target.ssh, SELF_TEST_SCRIPT, timeout_s=READY_TIMEOUT_S)
-        if answer.exit_code == Exit.USAGE:
-            say(f"{target.name}: its release of nodeagent does not test containers")
-            return
         result = SelfTest.parse(answer.output)
         if result is None:
             hint = "the node is installed; run this again"

@@ -189,7 +189,7 @@ class DeployTarget:
     def ask_nodes(
         self, locations: Locations, nodes: Collection[SwarmNode], sources: Collection[str]
     ) -> tuple[Locations, dict[str, NodeListings]]:
-        """Replace these nodes' reports, which lag, and which earlier releases do not send."""
+        """Replace these nodes' reports, which lag."""
         keys, entries = locations.keys, dict(locations.entries)
         found = self.list_nodes(nodes, sources)
         for name, listed in found.items():

@@ -233,14 +233,14 @@ class NodePush:
 
     def _wait_ready(self) -> str:
         """Wait until the node is ready; return its status if it is blocked or late, else ""."""
-        may_reboot = self.plan.new.kernel.reboot == "once"
-        for status in self.maintenance.watch_status(self.plan.machine, may_reboot=may_reboot):
+        watcher, timeout_s = self.cluster.watcher, self.maintenance.timeout_s
+        for status in watcher.watch_status(self.plan.machine, timeout_s):
             if status.state == "ready":
                 return ""
             if status.state in ("blocked", "paused"):
                 return status.message_without_fix  # which is about the spec that is rolled back
             self._raise_if_interrupted()
-        return f"it is not ready after {self.maintenance.timeout_s:g} s: {status.message}"
+        return f"it is not ready after {timeout_s:g} s: {status.message}"
 
     def _roll_back(self, problem: str) -> NoReturn:
         """Restore the node's old spec and release, and raise RefusedError."""

@@ -45,12 +45,13 @@ from nodeagent.laptop.push.plan import (
 )
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, ask_in_background
+from nodeagent.laptop.ssh.cluster import RemoteCluster, ask_in_background, refuse_too_old
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
-from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
+from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes, known_state
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Pki
+from nodeagent.shared.records.update_records import OLDEST_RELEASE, is_too_old
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
@@ -308,6 +309,7 @@ class Pusher:
             with_version=bool(request.find_release),
         )
         states = self._keep_nodes(states)
+        self._refuse_too_old_nodes(states, request)
         written = self.read_cluster_yaml(states)
         directory.check_settings(written, self.check_strictly)
         cluster = self._with_listed_roles(written, states, request.left_out)
@@ -325,6 +327,18 @@ class Pusher:
         if unlisted:
             self.cluster.say(describe_unlisted(self.cluster, unlisted, "not changed"))
         return Rollout(written, cluster, plans, unlisted, user_data=user_data)
+
+    def _refuse_too_old_nodes(
+        self, states: Mapping[Target, NodeState], request: PushRequest
+    ) -> None:
+        """A new release must also work beside the nodes that are left out or not listed."""
+        for machine, state in states.items():
+            refuse_too_old(self.cluster, machine.name, state.version)
+        if request.find_release is not None:
+            known = known_state(self.cluster, self.running_servers(states))
+            # Only for those is Consul's word used, because root on a worker can forge it.
+            for node in known.unlisted(list(states)) if known else ():
+                refuse_too_old(self.cluster, node.name, node.version)
 
     def _release_kept_lock(self, rollout: Rollout, lock: PushLock) -> None:
         """Release the lock of a push that was killed before it had left a trace on its node."""
@@ -525,7 +539,12 @@ def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[Node
     for plan in plans:
         release = releases[plan.state.processor]
         preflight.check_processor(plan.machine.name, plan.state.processor, release.file)
-        version, _ = plan.state.version_and_build
+        if is_too_old(release.version):
+            raise RefusedError(
+                f"{release.file} is nodeagent {release.version}: first go back to "
+                f"{OLDEST_RELEASE}, on the nodes and on this computer"
+            )
+        version = plan.state.version
         if (
             version_numbers(version) > version_numbers(release.version)
             and not request.may_downgrade

@@ -26,7 +26,7 @@ from nodeagent.laptop.push.plan import PLAN_ENDING, Release, desired_specs
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.recover.plan import Situation, Tasks
 from nodeagent.laptop.services import RemoteServices
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, refuse_too_old
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.messages import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState, read_states, refuse_paused
@@ -204,7 +204,7 @@ class Recovery:
     find_release: Callable[[str], Release]
     states: Mapping[Target, NodeState]
     silent: Mapping[Target, str]
-    # Uploaded to nodes with an earlier release.
+    # Uploaded to nodes that do not know a task, as those of 0.6.0 do not know `survey-copies`.
     _releases: dict[Target, str] = field(default_factory=dict)
 
     @classmethod
@@ -220,6 +220,7 @@ class Recovery:
                 silent[machine] = "the machine at its login is not a node"
             else:
                 refuse_paused(pusher.cluster, machine, answer)
+                refuse_too_old(pusher.cluster, machine.name, answer.version)
                 states[machine] = answer
         return cls(pusher, find_release, states, silent)
 

@@ -1,7 +1,7 @@
 """Runs nodeagent's commands on the machines in a cluster directory, and finds one that answers.
 
-The machines may run an earlier release. Callers therefore send only options that 0.2.0 accepts,
-under the names that they had there, and rely only on the JSON keys that it prints.
+The machines may run an earlier release, down to OLDEST_RELEASE. Callers rely only on the options
+and JSON keys of that release, unless they provide a feature that it lacks.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from nodeagent.core import json_records, json_text
-from nodeagent.core.control_characters import one_line, one_line_each
-from nodeagent.core.errors import Exit, HostError, UsageError, WrongMachine
+from nodeagent.core.control_characters import one_line, one_line_each, shell_command
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -32,6 +32,7 @@ from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared.records.update_records import OLDEST_RELEASE, is_too_old
 
 if TYPE_CHECKING:  # the daily commands do not load these
     from nodeagent.laptop.ssh.inspector import SshInspector
@@ -152,6 +153,16 @@ def describe_error(machine: Target, error: HostError) -> str:
         return str(error)
     hint = f" ({error.hint})" if error.hint else ""
     return one_line(f"{machine.name}: {error.cause}{hint}")
+
+
+def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
+    """Raise RefusedError if this release cannot work with a node's version of nodeagent."""
+    if is_too_old(version):
+        upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
+        raise RefusedError(
+            f"{one_line(name)} has nodeagent {one_line(version[:20])}, which is too old for this "
+            f"release. First install {OLDEST_RELEASE} on this computer, and run: {upgrade}"
+        )
 
 
 def read_record(

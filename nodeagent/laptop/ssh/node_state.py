@@ -14,7 +14,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, read_record
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, read_record, refuse_too_old
 from nodeagent.laptop.ssh.readiness import NodeStatus
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
@@ -90,6 +90,10 @@ class NodeState:
         return (found[1], found[2] or "") if found else ("", "")
 
     @property
+    def version(self) -> str:
+        return self.version_and_build[0]
+
+    @property
     def is_as_found(self) -> bool:
         """Whether it was adopted, and its Engine is left as it was found."""
         adoption = json_records.parse(Adoption, self.adoption_json)
@@ -106,15 +110,18 @@ def read_states(
 ) -> dict[Target, NodeState | HostError]:
     """Return the state of each of these machines, or the error that prevented reading it.
 
-    Prints a notice for each node that an interrupted command has left drained.
+    Prints a notice for each node that an interrupted command has left drained. Raises RefusedError
+    for a server whose release is too old.
     """
     options = ["--version"] if with_version else []
     answers = cluster.on_each(
         lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState, *options), machines
     )
-    for machine, answer in answers.items():
-        if isinstance(answer, NodeState) and answer.is_drained_by_push:
-            cluster.say(describe_drained(cluster, machine, answer))
+    for machine, state in answered(answers).items():
+        if state.is_node and machine.role == "server":
+            refuse_too_old(cluster, machine.name, state.version)
+        if state.is_drained_by_push:
+            cluster.say(describe_drained(cluster, machine, state))
     return answers
 
 

@@ -14,15 +14,13 @@ from pathlib import Path
 from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.backup import file_format
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.backup_names import lineage_id
-from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.backups import old_backups
+from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.shared.records.volume_records import RepositoryRecord
 from nodeagent.shared.volumes.mounts import SharedStorage
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
@@ -44,7 +42,7 @@ class BackupManifest:
     nodes: tuple[FormerNode, ...] = ()
     swarm_index: int = 0  # the Raft index of a native Swarm
     swarm_term: int = 0
-    # Release 0.3.0 and earlier ones wrote none of these; `read` takes them from Consul's snapshot.
+    # For a backup that has none of these, see old_backups.py.
     lineage: str = ""  # see `lineage_id`
     restored_at: json_records.Seconds = 0.0  # when that cluster was restored; 0: it was created
     repositories: tuple[RepositoryRecord, ...] = ()  # all with volumes, including lost machines'
@@ -118,7 +116,9 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         if "swarm.pb" in parts:
             store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
         if not manifest.lineage:
-            manifest = _complete_old_manifest(manifest, parts["consul.snap"], store)
+            snapshot = parts["consul.snap"]
+            values = old_backups.manifest_values(manifest.cluster, manifest.nodes, snapshot, store)
+            manifest = replace(manifest, **values)
         return Backup(
             manifest,
             spec=parts["node.yaml"].decode("utf-8", "surrogateescape"),
@@ -130,29 +130,3 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise RefusedError(f"{path} is an incomplete backup: use another one") from error
-
-
-def _complete_old_manifest(
-    manifest: BackupManifest, snapshot: bytes, store: SwarmStore | None
-) -> BackupManifest:
-    """Complete an earlier release's manifest with the values from Consul's snapshot."""
-    keys = KvKeys(f"nodeagent/{manifest.cluster}/")
-    values = file_format.snapshot_json_values(snapshot, keys.prefix)
-    restored = RestoreRecord.parse(values.get(keys.restored, ""))
-    restored_at = restored.at if restored else 0.0
-    repositories = [
-        json_records.parse(RepositoryRecord, text)
-        for key, text in values.items()
-        if key.startswith(keys.repository(""))
-    ]
-    shared = {
-        node.name: json_records.parse(SharedStorage, values.get(keys.shared_storage(node.name)))
-        for node in manifest.nodes
-    }
-    return replace(
-        manifest,
-        lineage=lineage_id(store.swarm_id if store else "", restored_at),
-        restored_at=restored_at,
-        repositories=tuple(filter(None, repositories)),
-        shared={name: storage for name, storage in shared.items() if storage},
-    )

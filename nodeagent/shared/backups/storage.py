@@ -22,6 +22,7 @@ from typing import get_args
 from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, address_below
+from nodeagent.shared.backups import old_backups
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password, taken_at
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.volume_records import BackupRole, Consistency, VolumeBackup
@@ -134,16 +135,7 @@ def volume_backups(repository: str, snapshots: Iterable[Snapshot]) -> list[Volum
         if _word(each, "volume")
     ]
     backups.sort(key=lambda each: (each.serial, each.taken_at))
-    first_tagged = {each.volume: each for each in reversed(backups) if each.created}
-    return [_with_directory(each, first_tagged.get(each.volume)) for each in backups]
-
-
-def _with_directory(backup: VolumeBackup, later: VolumeBackup | None) -> VolumeBackup:
-    """Attribute a snapshot of release 0.3.0 to a later one's directory, if that existed then."""
-    with contextlib.suppress(ValueError):
-        if not backup.created and later and float(later.created) < backup.taken_at + 1:
-            return replace(backup, created=later.created, services=later.services)
-    return backup
+    return old_backups.complete_volume_backups(backups)
 
 
 def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:

@@ -19,7 +19,7 @@ from typing import Annotated
 from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Op, Service
+from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -27,7 +27,7 @@ from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.volumes.local_data import LocalData
 
 CORDON_LABEL = "nodeagent.drain"
-#: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
+#: In a server's service metadata. Nodes of 0.6.0 send drain requests only to such a server.
 DRAIN_SUPPORT_META = {"drains": "yes"}
 _MAX_MESSAGE_LENGTH = 600
 
@@ -54,11 +54,6 @@ SHUTDOWN_MOVE_TIMEOUT_S = 60  # for new tasks, when the machine is shutting down
 STOP_CONTAINERS_S = 15
 # Reserved before that, for the servers to give up new tasks and drain the node.
 GIVE_UP_S = 5
-
-
-def supports_drains(registration: Service | None) -> bool:
-    """Whether a server handles drain requests, by its entry in the catalogue."""
-    return registration is not None and DRAIN_SUPPORT_META.items() <= registration.meta.items()
 
 
 @frozen_dataclass

@@ -74,7 +74,7 @@ class KvKeys:
 
     @property
     def unschedulable_tasks(self) -> str:
-        """The record that servers of release 0.2.0 write instead of `service_failures`."""
+        """Only in a restored backup of 0.2.0. It quotes errors to workers, so it is deleted."""
         return f"{self.prefix}worker/stranded"
 
     @property

@@ -19,7 +19,9 @@ from typing import Annotated
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import version_numbers
 
+OLDEST_RELEASE = "0.6.0"  # that can run in one cluster with this release
 FORCED_SUFFIX = " force"  # ends a request of `nodeagent update --now --force`
 _MAX_LINES = 100
 _MAX_LINE_LENGTH = 200
@@ -137,7 +139,7 @@ class UpdateSlot:
     phase: str = ""  # not a Literal: an unknown phase of a newer release must not free the slot
     since: float = 0.0  # when the slot began, in s since 1970
     availability: str = ""  # the Swarm availability to restore; "": the node is not drained
-    # In the Swarm, when the slot began. A server of 0.5.0 ends the slot by this number alone.
+    # In the Swarm, when the slot began.
     missing_tasks: Annotated[int, json_records.Key("lacking")] = 0
     problem: Annotated[str, json_records.Key("trouble")] = ""  # why no other node is updated
     requests: Mapping[str, str] = field(default_factory=dict)  # those accepted, by node
@@ -159,14 +161,15 @@ class UpdateSlot:
 
 @frozen_dataclass
 class ServicesBeforeUpdate:
-    """The services that were up when a slot began.
-
-    They have a key of their own, because a server of an earlier release would drop them from the
-    slot when it takes over.
-    """
+    """The services that were up when a slot began."""
 
     slot_number: int
     service_ids: tuple[str, ...]
+
+
+def is_too_old(version: str) -> bool:
+    """Whether a version of nodeagent is below OLDEST_RELEASE; False if it is unknown."""
+    return () < version_numbers(version) < version_numbers(OLDEST_RELEASE)
 
 
 def _short_line(text: str) -> str:

@@ -20,11 +20,10 @@ from nodeagent.shared.records.backup_records import is_overdue
 from nodeagent.shared.records.kv_keys import Name
 
 NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node a new repository
-# Of these records. Release 0.3.0 has 1, 0.4.0 has 2, 0.5.0 has 3, and 0.6.0 has 4. Raise it
-# whenever a grant changes, or servers of two releases would keep overwriting each other's grants.
+# Of these records. Raise it whenever a grant changes, or servers of two releases would keep
+# overwriting each other's grants.
 FORMAT = 5
-MIN_RESTORE_FORMAT = 2  # a node needs this to restore
-MIN_SAVE_FORMAT = 3  # and this to save or to move its volumes
+MIN_FORMAT = 4  # that of release 0.6.0; restores and moves refuse a node with a lower one
 LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is
 
 #: `consistent`: all files are from one instant. `dump`: only the owner's dump is known to be
@@ -417,18 +416,6 @@ class GrantedSave:
 
 
 @frozen_dataclass
-class _Order:
-    id: str
-
-
-@frozen_dataclass
-class _GrantedOrder:
-    """How a server of release 0.3.0 asks for a restore."""
-
-    order: _Order
-
-
-@frozen_dataclass
 class Grant:
     """What the servers give to one node. It keeps a copy, so its backups need no quorum."""
 
@@ -438,7 +425,6 @@ class Grant:
     # nodeagent's labels of the services that have tasks on the node; a worker cannot read them.
     labels: Mapping[str, Mapping[str, str]] = field(repr=False)
     requested_at: Seconds = 0.0
-    orders: tuple[_GrantedOrder, ...] = ()
     restores: tuple[GrantedRestore, ...] = ()
     saves: tuple[GrantedSave, ...] = ()
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node

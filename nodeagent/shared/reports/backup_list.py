@@ -89,7 +89,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
         replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
     yield from volume_lines(listing.stored_volumes, now)
-    # The failures omit the problems of lost machines, and an earlier release omits all problems.
+    # The failures omit the problems of lost machines.
     problems = {
         f"{each.name} on {each.node}": "; ".join(each.problems)
         for each in listing.stored_volumes

@@ -476,9 +476,8 @@ class ServiceVerdict:
 def judge_service(verdict: Verdict, services: ServiceList, word: str) -> ServiceVerdict:
     """Return the verdict on the service or stack `word`.
 
-    This needs only a node's JSON report. So it also works over SSH, and with nodes of releases
-    whose `diagnose` takes no service name. Raises UsageError if the node is a manager, and knows no
-    such service or stack.
+    This needs only a node's JSON report. So it also works over SSH. Raises UsageError if the node
+    is a manager, and knows no such service or stack.
     """
     names = _select_names(verdict, services, word)
     results = select_results(verdict, names)
@@ -490,7 +489,7 @@ def judge_service(verdict: Verdict, services: ServiceList, word: str) -> Service
     elif tasks_result is not None and not selected:
         summary = (
             f"no failure of a service {word} is reported, but this node does not know whether "
-            "there is such a service: only a server of this release does, while its Swarm works"
+            "there is such a service: only a server does, while its Swarm works"
         )
         results.append(Result(tasks_result.check, "unknown", reason=summary))
     own = Verdict(tuple(results), _waits_for(results, selected))

@@ -145,7 +145,9 @@ def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
             made.machines.pop(name).destroy()
         machines = rent(made, backups.address_plan("n", 13, servers=3, workers=1))
         server, *_, worker = machines
-        laptop.must("nodeagent bootstrap demo machines.txt --open --restore saved/*.backup")
+        laptop.must(
+            "nodeagent restore demo --machines machines.txt --open --file saved/*.backup --yes"
+        )
         assert_runs(cluster.release(), machines)
         backups.wait_members(server, made.machines)
         assert assert_one_swarm(machines) == swarm_id

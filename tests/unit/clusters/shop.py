@@ -35,7 +35,6 @@ class Shop:
         [self.swarm] = self.world.swarms.values()
         self.orchestrator = self.swarm.orchestrator
         self.apply = apply
-        self.old: set[str] = set()  # nodes whose release has none of these steps
         self.messages: dict[str, str] = {}  # the last one of each step on server11
 
     def __getitem__(self, name: str) -> Machine:
@@ -77,7 +76,7 @@ class Shop:
         """Every agent that is up makes a round, the Swarm a step, and time passes."""
         for machine in self.world.machines.values():
             machine.clock.t += seconds
-            if not machine.consul_is_up or machine.name in self.old:
+            if not machine.consul_is_up:
                 continue
             with contextlib.suppress(Killed):
                 cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, self.apply)

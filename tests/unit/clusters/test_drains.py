@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -80,36 +79,9 @@ def test_a_key_that_is_no_request_of_this_machine_drains_nothing(text: str) -> N
     assert_untouched(shop, "worker21")
 
 
-def make_old(shop: Shop, name: str) -> None:
-    """Register a server as one of release 0.1.0 does."""
-    consul = shop[name].host.consul
-    service = consul.services()[service_id(NODE_SERVICE)]
-    meta = {
-        key: value
-        for key, value in service.meta.items()
-        if key not in drain_records.DRAIN_SUPPORT_META
-    }
-    consul.register(replace(service, meta=meta))
-    consul.update_ttl_check(service.id, "passing", "")
-
-
-def test_among_servers_of_an_earlier_release_the_new_one_drains() -> None:
-    shop = Shop()
-    for name in ("server11", "server12"):
-        make_old(shop, name)
-    shop.old = {"server11", "server12"}
-    assert shop.drain("worker21").state == "done"
-    make_old(shop, "server13")
-    assert not shop.drainer("worker21").is_drain_supported()
-
-
-def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
-    shop = Shop()
-    shop.create("web", "worker21", UpdateConfig=START_FIRST)
-    for name in ("server11", "server12", "server13"):
-        make_old(shop, name)
-    assert shop.drain("worker21").state == "done"
-    assert (shop.orchestrator.fewest["web"], shop.orchestrator.starts["web"]) == (1, 1)
+def test_servers_announce_drains_to_nodes_of_0_6_0() -> None:
+    service = Shop()["server11"].host.consul.services()[service_id(NODE_SERVICE)]
+    assert service.meta["drains"] == "yes"
 
 
 # -- machines that go down

@@ -32,6 +32,7 @@ KEYS = keys_of("demo")
 
 BAD_OPTION = "no-such-bridge"  # an Engine does not start with it
 OLD_DIGEST, NEW_DIGEST = "1" * 64, "2" * 64
+TOO_OLD_DIGEST = "5" * 64
 
 
 @functools.lru_cache(maxsize=1024)
@@ -100,21 +101,24 @@ class Node:
         is_running = self.is_running and bool(self.spec)
         message = f"it is {state} with {paths.SPEC}" if is_blocked else f"it is {state}"
         if self.is_restart_due and not is_blocked:
-            is_old = self.release == OLD_DIGEST
-            awaited = "another node to restart its Engine" if is_old else "the maintenance lock"
-            state, message = "waiting", f"waiting at restart for {awaited}"
+            state, message = "waiting", "waiting at restart for the maintenance lock"
         return json.dumps({"state": state, "sentence": message, "is_running": is_running})
+
+    @property
+    def version(self) -> str:
+        return {OLD_DIGEST: "0.6.0", TOO_OLD_DIGEST: "0.5.0"}.get(
+            self.release, "0.7.0 (build beef)"
+        )
 
     def state(self) -> str:
         names = ["spec", "pushed_spec", "old_spec", "installed_digests", "release", "old_release"]
         names += ["changed_json", "serials_json", "is_installed", "hostname"]
-        version = "0.2.0" if self.release == OLD_DIGEST else "0.3.0 (build beef)"
         return json.dumps(
             {name: getattr(self, name) for name in names}
             | {"processor": "x86_64", "status_json": self.status, "boot_id": str(self.boots)}
             | {"is_drained_by_push": self.drained_by == "push"}
             | {"drained_marker": self.drained_marker if self.drained_by == "push" else ""}
-            | {"version_line": f"nodeagent {version}", **self.reported}
+            | {"version_line": f"nodeagent {self.version}", **self.reported}
         )
 
     def identity(self) -> str:
@@ -294,11 +298,8 @@ class ClusterModel:
 
     def _may_restart(self, node: Node) -> bool:
         lock = MaintenanceLock.among(KEYS, self.consul.kv)
-        if node.release != OLD_DIGEST:
-            plan = take_lock(lock, node.hostname, "restart-engine")
-            return plan is None or bool(plan.changes)
-        slot = UpdateSlot.parse(lock.slot_entry.value)
-        return not lock.entry.session and slot.node in ("", node.hostname)
+        plan = take_lock(lock, node.hostname, "restart-engine")
+        return plan is None or bool(plan.changes)
 
     def end_tasks(self, node: Node) -> None:
         """Have the Swarm schedule a node's tasks anew; it prefers any other node."""
@@ -391,6 +392,7 @@ class ClusterModel:
     def cluster_status(self) -> str:
         nodes = [
             {"name": node.hostname, "address": node.address, "sentence": ""}
+            | {"version": node.version.split()[0]}
             | {"role": "server" if node.is_server else "worker"}
             | {"state": "ready" if node.is_up else "missing"}
             for node in self.members
@@ -421,9 +423,8 @@ class RollingUpdate:
         self.due = [node for node in self.due if node.is_member]
         are_all_there = all(node.runs_engine for node in model.members)
         if seen and not seen.entry.session and self.due and are_all_there:
-            # f5d88bf2 compares only the slot itself.
-            checks = () if model.servers[0].release == OLD_DIGEST else seen.checks_for_slot
-            if store.transact(*checks, self._write(self.due[0].hostname, "drain", seen)):
+            write = self._write(self.due[0].hostname, "drain", seen)
+            if store.transact(*seen.checks_for_slot, write):
                 self._drain(self.due.pop(0))
 
     def _drain(self, node: Node) -> None:

@@ -56,7 +56,7 @@ class Program(PosixPath):
         return b"a release"
 
 
-NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.3.0", "beef")
+NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.7.0", "beef")
 
 
 class Killed(BaseException):
@@ -272,8 +272,6 @@ class Shell:
             case reboot.REBOOT_SCRIPT:
                 self.reboots.append((node.hostname, node.drained_by))
                 self.model.reboot(node)
-            case maintenance.LEGACY_RESTART_SCRIPT:
-                self.model.restart_engine(node)
             case _:
                 return self._push(node, script, arguments, _unpack(stdin) if stdin else {})
         return 0

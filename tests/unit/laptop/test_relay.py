@@ -19,6 +19,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.laptop.answering_machines import Machines, machines
+from tests.unit.laptop.test_commands_over_ssh import BACKUP
 
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[bytes]
@@ -149,11 +150,12 @@ def test_a_refused_command_reaches_no_machine(
     assert machines.calls == []
 
 
-def test_a_download_from_an_earlier_release_gets_one_sentence(
-    machines: Machines, capfd: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("words", [["db", "--download", "out"], ["secret/db", "--file", BACKUP]])
+def test_a_restore_option_that_the_server_lacks_gets_one_sentence(
+    words: list[str], machines: Machines, capfd: pytest.CaptureFixture[str]
 ) -> None:
     machines.answers["help restore"] = RemoteResult(0, "usage: nodeagent restore [--plan]", "")
-    assert main(["restore", "demo", "db", "--download", "out"]) == Exit.BLOCKED
+    assert main(["restore", "demo", *words]) == Exit.BLOCKED
     assert capfd.readouterr().err == (
         "nodeagent: server1 has an earlier release; upgrade first: nodeagent push demo --upgrade\n"
     )

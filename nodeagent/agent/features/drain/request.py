@@ -19,7 +19,6 @@ from nodeagent.shared.records.drain_records import (
     UNDRAIN_TIMEOUT_S,
     DrainRequest,
     DrainStatus,
-    supports_drains,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -48,7 +47,7 @@ class DrainClient:
             return False
         registered = self.host.consul.registrations(NODE_SERVICE)
         servers = [member for member in self.host.consul.members() if member.server]
-        return any(each.alive and supports_drains(registered.get(each.name)) for each in servers)
+        return any(each.alive and each.name in registered for each in servers)
 
     def machine_id(self) -> str:
         """Return the node's id in Consul; "" if it is not alive in gossip."""

@@ -31,7 +31,6 @@ from nodeagent.agent.features.service_failures.records import (
     ReportRequest,
     SwarmSnapshot,
     TaskReport,
-    parse_legacy_record,
 )
 from nodeagent.agent.features.service_failures.tasks import (
     is_settled,
@@ -126,11 +125,7 @@ class FailurePublisher:
         if record is not None and self._needs_write(before, record):
             text = replace(record, written_at=self.host.clock.now()).dump()
             writes.append(Op("cas", keys.service_failures, text, index=entry.index))
-        # Delete the legacy record, which workers of 0.2.0 would trust forever. A server of 0.2.0
-        # writes it again.
-        legacy_text = entries.get(keys.unschedulable_tasks, ABSENT).value
-        is_due = writes or not suspects or self._inputs is None
-        if any(parse_legacy_record(legacy_text)) and is_due:
+        if keys.unschedulable_tasks in entries:
             writes.append(Op("delete", keys.unschedulable_tasks))
         if writes and not self.host.consul.transact(*writes):
             return MIN_INTERVAL_S

@@ -7,20 +7,19 @@ knows how its container ended. `SwarmSnapshot` combines both.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 from typing import Annotated, Any, Literal
 
-from nodeagent.core import json_records, json_text
+from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import is_secret_name, safe_line, shorten
 from nodeagent.machine.model import FileStatus, JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.records.kv_keys import Name, to_json
+from nodeagent.shared.records.kv_keys import Name
 from nodeagent.shared.service_state import Ages
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -96,16 +95,11 @@ class FailureRecord:
     requests: tuple[ReportRequest, ...] = ()
     #: For each failing service, digests of what has been written about it: see publish.py.
     published: Mapping[Name, tuple[Name, ...]] = field(default_factory=dict)
-    has_only_names: bool = False  # if not, it is from an earlier release, and quotes errors
+    # If not, it quotes errors, as in an old backup. Servers of 0.6.0 rewrite a record without it.
+    has_only_names: bool = False
 
     def dump(self) -> str:
-        """Return the record as JSON, with the two messages that earlier releases require."""
-        data = to_json(replace(self, has_only_names=True))
-        for failure in data["failures"]:
-            reason = failure["explanation"]
-            failure["symptom"] = "is not as its spec wants it"
-            reason["cause"] = f"{reason['kind']}; nodeagent diagnose on a server says more"
-        return json.dumps(data)
+        return json_records.dump(replace(self, has_only_names=True))
 
     @classmethod
     def parse(cls, text: str) -> FailureRecord:
@@ -290,20 +284,3 @@ def excerpt(text: str, max_length: int = MAX_QUOTE_LENGTH) -> str:
         return text
     end = text[-max_length // 2 :].partition(" ")[2]
     return f"{shorten(text, max_length // 2)} {end}".strip()
-
-
-# -- The record of release 0.2.0
-
-
-def parse_legacy_record(text: str) -> tuple[list[tuple[str, str, str]], dict[str, str]]:
-    """Read `KvKeys.unschedulable_tasks`, which servers of 0.2.0 write; damaged counts as empty.
-
-    Returns the node, service and error of each task that has left a node and runs nowhere, and the
-    names of services with rejected tasks by their ids.
-    """
-    try:
-        rows, names = json_text.parse(text)
-        tasks = [(str(node), str(service), str(error)) for node, service, error, *_ in rows]
-        return tasks, {id_: str(name) for id_, name in names.items()}
-    except (ValueError, TypeError, AttributeError):
-        return [], {}

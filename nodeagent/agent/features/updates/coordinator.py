@@ -24,7 +24,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
+from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.features.updates.due import choose_release
 from nodeagent.agent.features.updates.window import is_window_open
 from nodeagent.agent.steps import acting_server, swarm_mode
@@ -32,7 +32,7 @@ from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Op
+from nodeagent.machine.model import Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption, swarm_nodes
@@ -42,9 +42,11 @@ from nodeagent.shared.records.drain_records import UPDATE, Cordon, availability_
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import (
     FORCED_SUFFIX,
+    OLDEST_RELEASE,
     ServicesBeforeUpdate,
     UpdateReport,
     UpdateSlot,
+    is_too_old,
 )
 from nodeagent.shared.service_state import ServiceState, states_of
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -266,6 +268,8 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
 def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     """Return what has to happen before any node can get the slot; "" if nothing."""
     cluster = state.cluster
+    if old := too_old_nodes(cluster.registered):
+        return f"{old[0]} to run nodeagent {OLDEST_RELEASE}"
     away = []
     for node in acting_server.node_names(spec, cluster):
         entry = state.swarm_entry(node)
@@ -285,12 +289,23 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     return objection.message if objection else ""
 
 
+def too_old_nodes(registered: Mapping[str, Service]) -> list[str]:
+    """Return the nodes beside which no update may start, by their entries in the catalogue."""
+    versions = {node: service.meta.get("version", "") for node, service in registered.items()}
+    return sorted(node for node, version in versions.items() if is_too_old(version))
+
+
 def describe_wait(spec: NodeSpec, state: RollingUpdateState) -> str:
-    """Return a message if updates wait for services, a move or a restore; otherwise ""."""
+    """Return a message if updates wait for services, a move, a restore or an upgrade; else ""."""
     slot = state.slot
     if slot.phase == "return" and (names := _awaited_services(state)):
         return one_line(
             f"{slot.node} is updated, and these services are not up: {join_first(names, MAX_NAMES)}"
+        )
+    if not slot.node and (old := too_old_nodes(state.cluster.registered)):
+        return one_line(
+            f"updates are waiting: first upgrade {join_first(old, MAX_NAMES)} to nodeagent "
+            f"{OLDEST_RELEASE}, with that release's push --upgrade"
         )
     if slot.node or not _due_nodes(spec, state):
         return ""
@@ -306,7 +321,6 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
     slot = state.slot
     report = state.reports.get(slot.node)
     if report is None:  # the node has left, or has turned updates off
-        yield from _undo_legacy_drain(state)
         yield end_slot(spec, state)
     elif slot.phase == "drain":
         yield from _advance_drain_phase(spec, state)
@@ -314,10 +328,8 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
         yield from _advance_update_phase(spec, state, report)
     elif slot.phase == "return":
         yield from _advance_return_phase(spec, state)
-    else:
-        yield from _undo_legacy_drain(state)
-        if _open_requests(state, slot.node):
-            yield end_slot(spec, state)
+    elif _open_requests(state, slot.node):
+        yield end_slot(spec, state)
 
 
 def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
@@ -369,11 +381,7 @@ def _fail_slot(spec: NodeSpec, state: RollingUpdateState, cause: str) -> Change:
 
 
 def _advance_return_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Restore the node's availability, and end the slot once the services are up again."""
-    changes = list(_undo_legacy_drain(state))
-    if changes:
-        yield from changes
-        return
+    """End the slot once the node and the services are up again."""
     if _is_back(state) and not _awaited_services(state):
         yield end_slot(spec, state)
         return
@@ -395,7 +403,7 @@ def _awaited_services(state: RollingUpdateState) -> list[str]:
         ids = not_up.keys()
     elif before is not None and before.slot_number == state.slot.number:
         ids = before.service_ids
-    else:  # a server of an earlier release has begun the slot
+    else:  # the record is missing or damaged
         ids = [id_ for id_, each in not_up.items() if each.has_its_tasks]
     return sorted(each.name for id_, each in not_up.items() if id_ in ids)
 
@@ -418,17 +426,6 @@ def _report_if_overdue(spec: NodeSpec, state: RollingUpdateState, problem: str) 
     began = time.strftime("%H:%M UTC", time.gmtime(slot.since))
     slot = replace(slot, problem=f"{problem} (since {began})")
     yield _write_slot(spec, state, slot, f"report to all nodes that {slot.node} is overdue")
-
-
-def _undo_legacy_drain(state: RollingUpdateState) -> Iterator[Change]:
-    """Restore the node's availability, if a server of release 0.1.0 has drained it."""
-    entry = state.slot_node_entry
-    availability = state.slot.availability
-    if entry is None or not availability or availability == "drain":
-        return
-    if entry.availability == "drain" and Cordon.from_node(entry) is None:
-        reason = f"give {state.slot.node} its tasks back"
-        yield ChangeSwarmNode(entry.id, reason, availability=availability)
 
 
 def end_slot(spec: NodeSpec, state: RollingUpdateState) -> Change:

@@ -112,8 +112,7 @@ class UpdateJob:
     def _newer_nodeagent(self) -> str:
         """Return the release that the servers offer to all nodes, if it is newer than this one.
 
-        An acting server of release 0.1.0 also accepts a release that a worker has registered. So a
-        release is installed only if a server has published it itself.
+        It is installed only while a server publishes it under its own key.
         """
         keys = KvKeys(self.spec.key_prefix)
         release = self._read_slot().release

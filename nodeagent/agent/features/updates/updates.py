@@ -24,7 +24,7 @@ from nodeagent.agent.features.updates.window import is_window_open
 from nodeagent.agent.steps.disruption import own_objection, read_lock
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entry, Unit
+from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, Unit
 from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import maintenance_lock
@@ -147,6 +147,8 @@ def _own_release(spec: NodeSpec, host: Host) -> str:
     """Return the release that this server offers; "" on a worker, or if self-updates are off."""
     if not spec.is_server or "nodeagent" not in spec.updates.packages:
         return ""
+    if coordinator.too_old_nodes(host.consul.registrations(NODE_SERVICE)):
+        return ""  # an acting server of another release would install it on them
     digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
     return f"{__version__} {digest}" if digest else ""
 

@@ -56,7 +56,7 @@ JOB = StartTransientUnit(
 class VolumeTask(NamedTuple):
     """One unit of the job's work."""
 
-    kind: Literal["download", "exchange", "discard", "refuse", "save", "back up", "maintain"]
+    kind: Literal["download", "exchange", "discard", "save", "back up", "maintain"]
     restore_id: str = ""
 
 
@@ -190,9 +190,6 @@ def _due_restore(
             return VolumeTask("download", granted.id)
         if result.state == "downloaded" and granted.may_exchange:
             return VolumeTask("exchange", granted.id)
-    for each in grant.orders:
-        if report.restores.get(each.order.id, RestoreResult()).state == "pending":
-            return VolumeTask("refuse", each.order.id)
     return None
 
 

@@ -62,8 +62,6 @@ MAX_RESULTS = 50  # restore results to keep; they prevent a restore from running
 MAX_SAVES = 20
 RESERVE_BYTES = 8 * MIB
 POLL_S = 0.2  # for the grant, between two phases of a restore
-_SERVERS_ARE_OLDER = "this node has a newer nodeagent than the servers"
-_UPGRADE = "finish the upgrade first, with nodeagent push CLUSTER --upgrade"
 
 
 @dataclass
@@ -271,8 +269,6 @@ class VolumeJob:
         result = self.report.restores.get(task.restore_id, RestoreResult())
         restore = NodeRestore(self.host, self.engine, task.restore_id, result, save)
         try:
-            if task.kind == "refuse":
-                raise HostError("restore", "a volume", _SERVERS_ARE_OLDER, _UPGRADE)
             if task.kind == "discard":
                 restore.discard()
                 save(RestoreResult("failed", message="it was withdrawn"))

@@ -21,9 +21,9 @@ from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups import backup_volumes, choice, holds, restore_advice, restore_states
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
+from nodeagent.shared.records.update_records import OLDEST_RELEASE
 from nodeagent.shared.records.volume_records import (
-    MIN_RESTORE_FORMAT,
-    MIN_SAVE_FORMAT,
+    MIN_FORMAT,
     Location,
     VolumeBackup,
     VolumeRestore,
@@ -371,11 +371,10 @@ class VolumePlanner:
         node = self.request.node or next(preferred, "")
         if node not in live:
             raise self._not_live_error(restore, node or origin)
-        outdated = self.records.outdated(node, needed=MIN_RESTORE_FORMAT)
-        refuse_outdated(outdated, self.request.directory)
         source = node  # a service with several tasks has a live copy on each of its nodes
         if restore.node in live and _are_single(self._services_of(restore)):
             source = restore.node
+        refuse_too_old(self.records, node, source)
         return replace(restore, node=node, consul_id=live[node].consul_id, source=source)
 
     def _preferred_nodes(self, restore: VolumeRestore, origin: str) -> Iterator[str]:
@@ -412,8 +411,6 @@ class VolumePlanner:
     def why_not_saved(self, restore: VolumeRestore) -> str:
         """Return why the source cannot back up its current data; "" if that is expected to work."""
         source = self.records.nodes[restore.source]
-        if outdated := self.records.outdated(restore.source, restore.node, needed=MIN_SAVE_FORMAT):
-            return f"{outdated[0]} has an earlier release"
         if source.report.error:
             return f"the backups of {restore.source} fail: {source.report.error}"
         own = [each for each in self.records.restores if set(each.names) & set(restore.names)]
@@ -575,11 +572,11 @@ def undo_commands(done: VolumeRestore, planner: VolumePlanner) -> list[Sequence[
 # -- Refusals
 
 
-def refuse_outdated(nodes: Sequence[str], directory: str) -> None:
-    if nodes:
-        upgrade = shell_command("nodeagent", "push", directory, "--upgrade")
+def refuse_too_old(records: ClusterRecords, *nodes: str) -> None:
+    """Raise RefusedError if a server, or one of these nodes, could not do its part."""
+    if old := records.outdated(*nodes, needed=MIN_FORMAT):
         raise RefusedError(
-            f"{nodes[0]} has an earlier release. First finish the upgrade: {upgrade}"
+            f"{old[0]} has an earlier release: first upgrade it to nodeagent {OLDEST_RELEASE}"
         )
 
 

@@ -13,7 +13,7 @@ from nodeagent.agent.features.cluster_backups import replacements
 from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
-from nodeagent.agent.features.volume_backups.restore_events import save_result, why_not_returned
+from nodeagent.agent.features.volume_backups.restore_events import why_not_returned
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.control_characters import one_line, shell_command
@@ -65,17 +65,10 @@ def until_finished(
     """Return these restores once they have succeeded or failed; raises HostError."""
     targets = {restore.id: restore.node for restore in restores}
     said_at: dict[str, float] = {}
-    returned_s: dict[str, float] = {}
     for waited_s, records in poll(spec, host):
         restores = [each for each in records.restores if each.id in targets]
         _report_progress(restores, waited_s, said_at, say)
-        running = []
-        for each in restores:
-            # Servers of release 0.5.0 wait for the services here, and those may never start.
-            if save_result(each, records).state == "returned":
-                returned_s.setdefault(each.id, waited_s)
-            if each.is_running and waited_s - returned_s.get(each.id, waited_s) < CRASH_PATIENCE_S:
-                running.append(each)
+        running = [each for each in restores if each.is_running]
         if not running:
             break
         for restore in running:

@@ -103,8 +103,7 @@ def asked(address: str, **answers: Any) -> Change:
     def change(found: dict[str, Any]) -> dict[str, Any]:
         servers = list(dict.fromkeys([*found["servers"], address]))
         asked = {**found["asked"], address: said}
-        neighbours = {**found["neighbours"], address: True}  # also one that has just gone off
-        return {**found, "servers": servers, "asked": asked, "neighbours": neighbours}
+        return {**found, "servers": servers, "asked": asked}
 
     return change
 

@@ -150,29 +150,24 @@ def test_a_failed_deployment_is_explained_without_waiting(
 
 
 FAILURE = failing("worker2")["meant.services"]["failures"][0]["failure"]
-LEGACY_ROW = ["server1", "db", "no suitable node", "", NOW]
 
 
 @pytest.mark.parametrize(
-    ("record", "legacy_record", "named"),
+    ("record", "named"),
     [
-        ({"written_at": NOW - 9, "failures": [FAILURE]}, [[LEGACY_ROW], {}], ["web"]),
-        ({"written_at": NOW - 999, "failures": [FAILURE]}, "", ["x4k1"]),
-        ({"written_at": NOW}, "", []),
-        ("", [[LEGACY_ROW], {"x4k1": "cache"}], ["cache", "db"]),
-        ({"failures": 1}, [1], ["x4k1"]),
+        ({"written_at": NOW - 9, "failures": [FAILURE]}, ["web"]),
+        ({"written_at": NOW - 999, "failures": [FAILURE]}, ["x4k1"]),
+        ({"written_at": NOW}, []),
+        ({"failures": 1}, ["x4k1"]),
     ],
-    ids=["reported", "expired", "just-ended", "servers-of-0.2.0", "damaged"],
+    ids=["reported", "expired", "just-ended", "damaged"],
 )
 def test_a_worker_uses_its_journal_unless_the_servers_record_is_valid(
-    record: object, legacy_record: object, named: list[str], monkeypatch: pytest.MonkeyPatch
+    record: object, named: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def read_key(_context: Context, key: str) -> str:
-        return json.dumps(legacy_record if key.endswith("stranded") else record)
-
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
     line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
-    monkeypatch.setattr(tasks, "read_consul_key", read_key)
+    monkeypatch.setattr(tasks, "read_consul_key", lambda *_: json.dumps(record))
     context = Context(FakeProbes(commands={("journalctl",): line * 2}))
     context.__dict__["spec"] = make_spec()
     reported = [each["failure"] for each in tasks.SERVICES.read(context)["failures"]]

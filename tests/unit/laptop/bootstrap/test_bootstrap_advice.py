@@ -41,7 +41,7 @@ def self_test(result: object) -> Fault:
 
 
 def check_self_tests(lab: Rig) -> None:
-    containers.check_self_tests(lab.shell, machine_list.parse_lines(lab.text, lab.servers), print)
+    containers.check_self_tests(lab.shell, machine_list.parse_lines(lab.text, lab.servers))
 
 
 def listing(text: str) -> Fault:

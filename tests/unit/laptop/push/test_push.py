@@ -8,6 +8,7 @@ import re
 import signal
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,14 @@ from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh.readiness import STATUS_SCRIPT
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
-from tests.unit.laptop.cluster_model import BAD_OPTION, NEW_DIGEST, OLD_DIGEST, Node, Service
+from tests.unit.laptop.cluster_model import (
+    BAD_OPTION,
+    NEW_DIGEST,
+    OLD_DIGEST,
+    TOO_OLD_DIGEST,
+    Node,
+    Service,
+)
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop
 
 OPTION = "engine: {options: {shutdown-timeout: 17}}\n"
@@ -544,6 +552,33 @@ def test_an_older_release_is_installed_only_if_it_is_named() -> None:
     with pytest.raises(RefusedError, match="--program"):
         laptop.push(**UPGRADE)
     assert "birch" in laptop.push(**UPGRADE, may_downgrade=True)
+
+
+@pytest.mark.parametrize(
+    ("old", "request_values"),
+    [
+        ("alder", {}),
+        ("birch", {}),
+        ("birch", UPGRADE),
+        ("birch", UPGRADE | {"left_out": ["birch"]}),
+    ],
+    ids=["server", "worker", "upgrade", "left-out"],
+)
+def test_nothing_is_pushed_beside_an_agent_that_is_too_old(
+    old: str, request_values: dict[str, Any]
+) -> None:
+    laptop = Laptop()
+    laptop[old].release = TOO_OLD_DIGEST
+    laptop.write(BACKUPS)
+    with pytest.raises(RefusedError, match=rf"{old} has nodeagent 0\.5\.0.* install 0\.6\.0 on"):
+        laptop.push(**request_values)
+    assert laptop.shell.installed_on == []
+
+
+def test_a_downgrade_does_not_skip_the_oldest_release() -> None:
+    release = replace(NEW_RELEASE, version="0.5.0")
+    with pytest.raises(RefusedError, match=r"first go back to 0\.6\.0"):
+        Laptop().push(find_release=lambda _processor: release, may_downgrade=True)
 
 
 def test_a_node_that_lacks_nftables_gets_it_with_the_first_filtered_port() -> None:

@@ -365,16 +365,18 @@ def what_update_prints(world: World) -> str:
     return update.read(server.spec, server.host).next_action.message
 
 
-@pytest.mark.parametrize(("state", "began_by"), [("new", ""), ("failed", ""), ("new", "0.5.0")])
+@pytest.mark.parametrize(
+    ("state", "is_record_lost"), [("new", False), ("failed", False), ("new", True)]
+)
 def test_a_slot_ends_only_when_the_services_that_were_up_are_up_again(
-    state: str, began_by: str, monkeypatch: pytest.MonkeyPatch
+    state: str, is_record_lost: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The number of missing tasks stays the same, and a service that was down does not matter."""
     world = updated_cluster()
     make_due(world, ENGINE)
     list_services(world, monkeypatch, web="running", broken="failed")
     run_until_phase(world, "update")
-    if began_by:
+    if is_record_lost:
         del world.kv[KEYS.services_before_update]
     list_services(world, monkeypatch, web=state, broken="failed")
     for _ in rounds(world, 10):
@@ -741,6 +743,23 @@ def test_the_newest_release_of_any_server_goes_to_all(monkeypatch: pytest.Monkey
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {("nodeagent",)}
 
 
+def test_no_update_starts_beside_an_agent_that_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = updated_cluster(packages="[engine, nodeagent]")
+    server, worker = world.machines["server11"], world.machines["worker22"]
+    server.files.texts[paths.RELEASE_DIGEST] = "1" * 64
+    make_due(world, ENGINE)
+    with monkeypatch.context() as patch:
+        patch.setattr("nodeagent.agent.steps.services.__version__", "0.5.0")
+        cycle(worker)
+    for _ in range(3):
+        cycle(server)
+        assert not slot(world).node
+    assert not world.kv[KEYS.release("server11")].value, "another release could act on it"
+    assert "first upgrade worker22 to nodeagent 0.6.0" in what_update_prints(world)
+    cycle(worker)
+    assert run_until_updated(world) == ORDER
+
+
 @pytest.mark.parametrize("digests", ["19", "91"])
 def test_of_two_builds_of_a_version_all_get_the_first(digests: str) -> None:
     """Neither a digest nor a server's name says which is newer; and who has that version stays."""
@@ -755,24 +774,21 @@ def test_of_two_builds_of_a_version_all_get_the_first(digests: str) -> None:
     assert {job_state(machine).due for machine in world.machines.values()} == {()}
 
 
-@pytest.mark.parametrize("acting", ["of this release", "of 0.1.0"])
+@pytest.mark.parametrize("is_in_slot", [False, True])
 def test_no_node_installs_what_a_worker_calls_a_release(
-    acting: str, monkeypatch: pytest.MonkeyPatch
+    is_in_slot: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root on a worker can register `nodeagent` on any node, with any version and digest.
-
-    A server of release 0.1.0 that acts for the others believes that.
-    """
+    """Root on a worker can register `nodeagent` on any node, with any version and digest."""
     world = updated_cluster(packages="[nodeagent]")
     sha256 = hashlib.sha256(b"a newer release").hexdigest()
     monkeypatch.setattr("nodeagent.__version__", "99.0")
     for machine in world.machines.values():
         machine.files.texts[paths.RELEASE_DIGEST] = sha256
     monkeypatch.setattr(updates, "_own_release", lambda *_: "")
-    if acting == "of 0.1.0":
+    if is_in_slot:
         monkeypatch.setattr(coordinator, "choose_release", lambda *_: f"99.0 {sha256}")
     offer_release(world, sha256)
-    assert slot(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
+    assert slot(world).release == (f"99.0 {sha256}" if is_in_slot else "")
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {()}
 
 

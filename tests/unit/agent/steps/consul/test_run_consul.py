@@ -447,42 +447,6 @@ def test_retry_join_follows_from_the_spec(join: list[str], retry_join: list[str]
     assert config["retry_join"] == retry_join
 
 
-@pytest.mark.parametrize(
-    "join", ["[10.10.0.12]", "['provider=digitalocean tag_name=demo']"], ids=["address", "cloud"]
-)
-@pytest.mark.parametrize("runtime", ["container", "binary"])
-def test_a_new_release_of_ours_restarts_no_consul(join: str, runtime: str) -> None:
-    """What 0.1.0 has written and started stays, until Consul is started anew for another reason."""
-    section = f"{{runtime: {runtime}, archive: /media/consul, sha256: {DIGEST}}}"
-    spec = make_spec(join=join, consul=section)
-    old = json.loads(render(spec, ADDRESS, NAME))
-    old.pop("disable_http_unprintable_char_filter", None)
-    old["retry_interval"] = "500ms"
-    text = json.dumps(old, indent=2) + "\n"
-    binds = consul_config.container_definition(spec, text).binds[:2]
-    container = replace(consul_config.container_definition(spec, text), binds=binds)
-    state = replace(RIGHT, config=text, container=ContainerState(container.definition, "running"))
-    if runtime == "binary":
-        state = replace(HAS, config=text)
-    assert plan_lines(consul.diff(spec, state)) == ["done Consul 1.21.0 at 10.10.0.11"]
-    moved = make_spec(join=join, consul=section, domain="example")
-    config = consul_config.render_for_node(moved, state)
-    assert config == render(moved, ADDRESS, NAME), "all of it is taken up with the next change"
-
-
-def test_a_classic_swarm_whose_keys_consul_refuses_is_worth_a_restart() -> None:
-    text = consul_config._as_older_releases_write_it(CONFIG)
-    container = consul_config.container_definition(SPEC, text, has_tmp=False).definition
-    state = replace(RIGHT, config=text, container=ContainerState(container, "running"))
-    for version, is_classic, is_kept in (
-        ("1.21.4", True, True),
-        ("1.21.5", True, False),
-        ("1.21.5", False, True),
-    ):
-        now = replace(state, agent=replace(AGENT, version=version), is_classic=is_classic)
-        assert (consul_config.render_for_node(SPEC, now) == text) == is_kept
-
-
 def test_a_cloud_is_not_asked_twice_a_second() -> None:
     cloud = make_spec(join="['provider=digitalocean tag_name=demo']")
     assert json.loads(render(cloud, ADDRESS, NAME))["retry_interval"] == "15s"

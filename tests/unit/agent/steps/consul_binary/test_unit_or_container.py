@@ -125,17 +125,18 @@ def test_the_move_out_of_the_system_engine_finishes_though_killed(
     assert worker.spec.consul.runtime == "unit"
 
 
-def test_an_older_release_has_consul_in_the_system_engine_again() -> None:
+def test_a_new_program_that_needs_its_image_replaces_the_running_one() -> None:
     world = cluster(workers=1)
     converge(world)
-    machine = world.machines["server12"]
-    machine.systemd.start(paths.SYSTEM_ENGINE_UNIT)  # as that release does before all else
-    assert not machine.systemd.unit(paths.CONSUL_UNIT).is_active
+    machine, newer = world.machines["worker21"], "hashicorp/consul:1.99"
+    program = str(paths.CONSUL_BINARY.parent / "new/consul")
+    machine.systemd.failing_commands[program] = "cannot execute: required file not found"
+    machine.images.registry.add(newer)
+    machine.spec = replace(machine.spec, consul=replace(machine.spec.consul, image=newer))
     converge(world)
+    converge(world)  # the next round chooses the runtime
     assert machine.system_engine.has_running("consul")
-    reboot(machine)
-    converge(world)
-    assert machine.systemd.unit(paths.CONSUL_UNIT).is_active
+    assert not machine.systemd.unit(paths.CONSUL_UNIT).is_active
 
 
 def test_a_round_that_has_not_seen_the_system_engine_start_is_made_good() -> None:

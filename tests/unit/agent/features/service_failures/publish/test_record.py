@@ -200,7 +200,7 @@ def test_the_record_of_release_0_2_0_is_deleted(cluster: Cluster) -> None:
     assert KEYS.unschedulable_tasks not in cluster.world.kv
 
 
-def test_the_record_is_bounded_and_earlier_releases_can_read_it(
+def test_the_record_is_bounded_and_has_only_names(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     why = Explanation(kind="exit", cause="private", nodes=(WORKER,), evidence=("private",))
@@ -214,8 +214,7 @@ def test_the_record_is_bounded_and_earlier_releases_can_read_it(
     assert len(json.loads(text)["failures"]) == MAX_FAILURES
     assert len(text) < 40_000
     assert "private" not in text
-    as_earlier = json_records.from_json(ServiceFailure, json.loads(text)["failures"][0])
-    assert as_earlier.explanation.nodes == (WORKER,)
+    assert json.loads(text)["has_only_names"], "a server of 0.6.0 would rewrite it"
 
 
 def test_a_tasks_signature_is_that_of_earlier_releases() -> None:
