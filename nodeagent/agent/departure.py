@@ -409,14 +409,14 @@ def start_consul(state: DepartureState, hint: str = "") -> Plan | None:
     if state.consul_answers:
         if state.leader:
             return None
-        return wait(f"Consul to have a leader, or no other node learns of this{hint}")
+        return wait("Consul to have a leader, or no other node learns of this", private=hint)
     container_status = state.containers.get(consul_config.CONTAINER)
     if container_status in ("created", "exited"):
         return change(StartContainer(consul_config.CONTAINER))
     unit = state.consul_unit
     if unit.enabled == "enabled" and unit.active == "inactive":
         return change(StartUnit(paths.CONSUL_UNIT))
-    return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}{hint}")
+    return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}", private=hint)
 
 
 def deregister_services(state: DepartureState) -> Plan | None:

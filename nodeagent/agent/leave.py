@@ -160,7 +160,10 @@ def _move_tasks(
         return _block_on(objection)
     if answer.state == "stopped":
         return block(answer.message, fix="correct that; or first: nodeagent drain --force")
-    return None if answer.state == "done" else wait(answer.message.removeprefix("waiting for "))
+    if answer.state == "done":
+        return None
+    progress = answer.message.removeprefix("waiting for ")
+    return Plan(waits_for=progress, public_wait="this node's tasks to move to others")
 
 
 def _may_be_in_use(keys: KvKeys, state: DepartureState) -> bool:

@@ -261,7 +261,11 @@ class Loop:
                 if not is_ours:
                     message = "another nodeagent to finish its round on this machine"
                     obstacle = StepResult(
-                        "lock", "waiting", message, code="locked-by-other-process"
+                        "lock",
+                        "waiting",
+                        message,
+                        code="locked-by-other-process",
+                        public_wait=message,
                     )
                     return Cycle((obstacle,), paused)
                 cycle = self._confirm_ready(self._cycle_under_lock(spec))

@@ -281,8 +281,7 @@ def _node_health(cycle: Cycle) -> Health:
 def catalogue_status_line(cycle: Cycle) -> str:
     """Return the node's status line without any errors or spec values that a step quotes.
 
-    Every worker can read this line in Consul's catalogue. A waiting step describes what it waits
-    for, and quotes another program only after a colon.
+    Every worker can read this line in Consul's catalogue.
     """
     worst = cycle.worst_result
     if worst is None:
@@ -290,7 +289,7 @@ def catalogue_status_line(cycle: Cycle) -> str:
     pause = f"{redact(cycle.paused)}; " if cycle.paused else ""
     detail = "nodeagent status on that node says more"
     if worst.state == "waiting":
-        detail = redact(worst.message.partition(": ")[0])
+        detail = redact(worst.public_wait) or "what nodeagent status on that node shows"
     return pause + describe_step(worst.name, worst.state, detail)
 
 

@@ -87,6 +87,12 @@ class RefusedError(NodeagentError):
 
     exit_code = Exit.BLOCKED
 
+    def __init__(self, problem: str, *, fix: str = "") -> None:
+        """Pass `fix` separately where the refusal can block a step, which shows the two apart."""
+        super().__init__(f"{problem}: {fix}" if fix else problem)
+        self.problem = problem
+        self.fix = fix
+
 
 class NotRootError(NodeagentError):
     """The command needs root."""

@@ -100,6 +100,7 @@ def _run(probes: Probes, files: Files) -> SelfTest:
         result = replace(
             result,
             cause="; ".join(each.cause for each in findings),
+            public_cause="; ".join(each.cause for each in findings if each.is_public),
             evidence=tuple(dict.fromkeys(line for each in findings for line in each.evidence)),
             fix=tuple(dict.fromkeys(str(fix) for each in findings for fix in each.fix)),
         )

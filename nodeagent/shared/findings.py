@@ -172,6 +172,7 @@ class Finding:
     is_transient: bool = False  # it often clears within seconds, so it is `converging` at first
     is_persistent: bool = False  # it counts even while the node is coming up
     is_fix_complete: bool = False  # the fix removes the cause, so no change is suspected
+    is_public: bool = False  # the cause quotes no error or setting, so other nodes may read it
     keywords: str = ""  # more ports, paths and names to match changes with
     layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
 

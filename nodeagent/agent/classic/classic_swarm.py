@@ -408,7 +408,7 @@ def _fix_after_grace_period(state: MembershipState, mismatch: ManagerMismatch) -
     return state.mismatch_grace.act_after(
         mismatch.grace_s,
         fault=mismatch.description,
-        awaited=f"the Swarm manager to agree with Consul: {mismatch.description}",
+        waiting=wait("the Swarm manager to agree with Consul", private=f": {mismatch.description}"),
         remedy=mismatch.remedy,
     )
 
@@ -451,7 +451,7 @@ def _await_healthy_engine(state: MembershipState, manager: ManagerInfo) -> Plan:
     """Wait until the manager reports this node's Engine as healthy, unless its restart is due."""
     status = manager.nodes.get(state.engine_endpoint, "not known to it yet")
     if status != "Healthy" and not state.restart_is_due:
-        return wait(f"the Swarm manager to reach this node's Engine: {status}")
+        return wait("the Swarm manager to reach this node's Engine", private=f": {status}")
     statuses = list(manager.nodes.values())
     healthy = statuses.count("Healthy")
     return done(

@@ -83,6 +83,7 @@ class StepResult:
     subject: str = ""  # due: the file or the unit's file that the first change concerns
     is_in_status_line: bool = False  # done: the status line of the node includes the message
     poll_s: float = 0.0  # see `Plan.poll_s`
+    public_wait: str = ""  # waiting: what other nodes may read in place of the message
 
     def __post_init__(self) -> None:
         quotes_others = self.state in ("blocked", "failing")
@@ -90,6 +91,7 @@ class StepResult:
         object.__setattr__(self, "message", single_line(message))
         object.__setattr__(self, "detail", single_line(self.detail))
         object.__setattr__(self, "notice", single_line(self.notice))
+        object.__setattr__(self, "public_wait", single_line(self.public_wait))
 
     def as_json(self) -> JsonObject:
         """Return the result in the form that `diagnose` reads: see its `StepFacts`."""
@@ -355,7 +357,14 @@ def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
             step.name, "blocked", plan.blocked, plan.fix, plan.fix_effect, code=plan.code
         )
     if plan.waits_for:
-        return StepResult(step.name, "waiting", plan.waits_for, code=plan.code, poll_s=plan.poll_s)
+        return StepResult(
+            step.name,
+            "waiting",
+            plan.waits_for,
+            code=plan.code,
+            poll_s=plan.poll_s,
+            public_wait=plan.public_wait,
+        )
     return StepResult(
         step.name,
         "done",

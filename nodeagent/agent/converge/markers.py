@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, WriteFile
-from nodeagent.agent.converge.plan import Plan, change, wait
+from nodeagent.agent.converge.plan import Plan, change
 from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
@@ -60,13 +60,13 @@ class GracePeriod:
         """Return the change that ends the period. Apply it as soon as the fault is gone."""
         return RemoveFile(self.marker)
 
-    def act_after(self, duration_s: float, *, fault: str, awaited: str, remedy: Change) -> Plan:
-        """Start the period, wait for `awaited` while it lasts, and then apply the remedy."""
+    def act_after(self, duration_s: float, *, fault: str, waiting: Plan, remedy: Change) -> Plan:
+        """Start the period, return `waiting` while it lasts, and then apply the remedy."""
         elapsed_s = self.elapsed_s(fault)
         if elapsed_s is None:
             return change(self.start(fault))
         if elapsed_s < duration_s:
-            return wait(awaited)
+            return waiting
         return change(self.clear(), remedy)  # after a kill between the two, it waits once more
 
 

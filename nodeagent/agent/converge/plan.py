@@ -36,6 +36,7 @@ class Plan:
 
     changes: tuple[Change, ...] = ()
     waits_for: str = ""
+    public_wait: str = ""  # what other nodes may read in place of `waits_for`
     blocked: str = ""
     fix: str = ""  # what the operator can do about `blocked`, or about the `notice`
     fix_effect: FixEffect = "unknown"
@@ -58,9 +59,13 @@ def change(*changes: Change, code: ReasonCode = "") -> Plan:
     return Plan(changes=changes, code=code)
 
 
-def wait(awaited: str, *, code: ReasonCode = "", poll_s: float = 0.0) -> Plan:
-    """Return a plan that waits for another node or program; `awaited` completes "waits for …"."""
-    return Plan(waits_for=awaited, code=code, poll_s=poll_s)
+def wait(awaited: str, *, private: str = "", code: ReasonCode = "", poll_s: float = 0.0) -> Plan:
+    """Return a plan that waits for another node or program; `awaited` completes "waits for …".
+
+    Every node can read `awaited` in Consul's catalogue. Errors, another program's output and
+    commands belong in `private`, which continues the sentence only on this node.
+    """
+    return Plan(waits_for=awaited + private, public_wait=awaited, code=code, poll_s=poll_s)
 
 
 def block(problem: str, *, fix: str, effect: FixEffect = "unknown", code: ReasonCode = "") -> Plan:

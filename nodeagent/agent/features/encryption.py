@@ -217,7 +217,8 @@ def _plan_while_switching(
     notice = MESSAGES[record.phase if record else "connecting"]
     notice = f"{notice}: {obstacle}" if obstacle else notice
     if would_join_unencrypted(spec, state, record):
-        return wait(f"encryption, before joining on a public address ({notice})", poll_s=0.5)
+        awaited = "encryption, before joining on a public address"
+        return wait(awaited, private=f" ({notice})", poll_s=0.5)
     return done(notice, notice=notice, is_pending=True)
 
 

@@ -70,9 +70,8 @@ def diff(_spec: NodeSpec, state: SelfTestState) -> Plan:
         return done("a test container has worked")
     if recorded is None or not recorded.cause:
         return done("a container has not been tested yet", code="self-test-due")
-    # Workers read the notice, so it leaves out what the cause quotes after a colon.
-    cause = recorded.cause.partition(": ")[0]
-    notice = f"{FAILED}: {cause}; `diagnose` has the details"
+    cause = f": {recorded.public_cause}" if recorded.public_cause else ""  # workers read the notice
+    notice = f"{FAILED}{cause}; `diagnose` has the details"
     plan = done(f"{FAILED}: {recorded.cause}", notice=notice, code="self-test-failed")
     return replace(plan, fix="\n".join(recorded.fix))
 

@@ -510,8 +510,8 @@ def check_upgrade_path(
         would_panic = sorted(name for name in others if others[name] < READS_NEW_RECORDS)
         if would_panic:
             return wait(
-                f"{', '.join(would_panic)} to run Consul {INTERMEDIATE_VERSION}: older servers "
-                f"would panic in a cluster with {new_version}"
+                f"{', '.join(would_panic)} to run Consul {INTERMEDIATE_VERSION}",
+                private=f": older servers would panic in a cluster with {new_version}",
             )
     # Earlier releases allowed larger jumps. An upgrade that has begun is better finished.
     if any(version >= target for version in others.values()):
@@ -527,8 +527,8 @@ def check_upgrade_path(
     if behind:
         own_version = consul_version.format_version(own)
         return wait(
-            f"{', '.join(behind)} to run Consul {own_version}: {new_version} is more than "
-            f"{MAX_VERSION_JUMP} versions ahead"
+            f"{', '.join(behind)} to run Consul {own_version}",
+            private=f": {new_version} is more than {MAX_VERSION_JUMP} versions ahead",
         )
     return None
 
@@ -578,11 +578,14 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
     minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
     reason = f"no answer for {minutes}"
-    awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes}"
+    waiting = wait(
+        f"{state.hang} to answer", private=f": it hangs, and is restarted after {minutes}"
+    )
     grace_s = HANG_GRACE_S
     if state.hang == OUTDATED_KEYS:
         reason = "it has loaded keys that are now outdated"
-        awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
+        awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds"
+        waiting = wait(awaited, private=f": {reason}")
         grace_s = OUTDATED_KEYS_GRACE_S
     is_ours = state.unit.is_active
     restart = restart_consul(spec, reason)
@@ -592,7 +595,7 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
         is_ours = is_running(state.container)
     if not is_ours:
         return wait(f"an answer from what listens on {port_numbers.CONSUL_HTTP}")
-    return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)
+    return state.hang_grace.act_after(grace_s, fault=state.hang, waiting=waiting, remedy=restart)
 
 
 # -- Long downtime

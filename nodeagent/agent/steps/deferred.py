@@ -49,7 +49,7 @@ def _check_packages(files: Files) -> Plan | None:
     if is_apt_running or is_still_to_run:
         errors = re.findall(r"^E: .*", files.read(paths.PACKAGES_PENDING) or "", re.MULTILINE)
         cause = f", which is retrying after: {safe_line(redact(errors[0]))}" if errors else ""
-        return wait(f"apt to install this machine's packages{cause}", poll_s=APT_POLL_S)
+        return wait("apt to install this machine's packages", private=cause, poll_s=APT_POLL_S)
     return block(
         "apt has not finished installing this machine's packages",
         fix=f"sh {paths.CLOUD_INIT_SCRIPT}",

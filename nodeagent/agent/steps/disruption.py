@@ -133,7 +133,9 @@ def postponed(disruption: Disruption, objection: Objection) -> Plan:
         notice = f"{_DISRUPTION_NAMES[disruption]} is postponed: {reason}"
         return done(notice, notice=notice, code=objection.code)
     return wait(
-        f"{_DISRUPTION_NAMES[disruption]}, which is postponed: {reason}", code=objection.code
+        f"{_DISRUPTION_NAMES[disruption]}, which is postponed",
+        private=f": {reason}",
+        code=objection.code,
     )
 
 
@@ -194,14 +196,14 @@ def own_data_work(spec: NodeSpec, host: Host) -> str:
 
 
 def wait_for_data_work(disruption: Disruption, work: str) -> Plan:
-    return wait(f"{_DISRUPTION_NAMES[disruption]}, which is postponed: {work}")
+    return wait(f"{_DISRUPTION_NAMES[disruption]}, which is postponed", private=f": {work}")
 
 
 def _wait_for_lock(disruption: Disruption, reason: str) -> Plan:
     if disruption == "restart-consul":  # later steps continue, since the holder may need them
         notice = f"{_DISRUPTION_NAMES[disruption]} waits for the maintenance lock: {reason}"
         return done(notice, notice=notice, is_pending=True)
-    return wait(f"the maintenance lock: {reason}")
+    return wait("the maintenance lock", private=f": {reason}")
 
 
 def _lock_for_consul(spec: NodeSpec, host: Host) -> Plan | None:

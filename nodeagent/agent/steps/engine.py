@@ -512,9 +512,8 @@ def _wait_for_answer(state: EngineState) -> Plan | None:
     if state.info is not None:
         return None
     if state.query_error:  # a restart stops containers, so the owner has to decide
-        return wait(
-            f"docker.service: {state.query_error}; if that lasts: systemctl restart docker.service"
-        )
+        advice = "if that lasts: systemctl restart docker.service"
+        return wait("docker.service", private=f": {state.query_error}; {advice}")
     return wait("docker.service to answer on its socket")
 
 

@@ -332,8 +332,8 @@ def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
     servers_in_dns = _count_servers_in_dns(state)
     if servers_in_dns < spec.majority:
         return wait(
-            f"DNS to name a majority of the servers: consul.service.{spec.domain} has "
-            f"{servers_in_dns} of {spec.servers}"
+            "DNS to name a majority of the servers",
+            private=f": consul.service.{spec.domain} has {servers_in_dns} of {spec.servers}",
         )
     if state.outdated_requests:
         return change(DeleteKeys(state.outdated_requests, "report that this node stays in service"))
@@ -347,12 +347,12 @@ def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
 
 def _wait_for_acls(spec: NodeSpec, state: QuorumState) -> Plan:
     """Wait for Consul's ACL system, and restart a server on which it does not start."""
-    awaited = "Consul to start its ACL system"
+    waiting = wait("Consul to start its ACL system")
     if not spec.is_server:  # a worker's Consul only passes on what a server answers
-        return wait(awaited)
+        return waiting
     restart = restart_consul(spec, "it has a leader, but stays in legacy ACL mode")
     grace = state.legacy_acls_grace
-    return grace.act_after(LEGACY_ACLS_GRACE_S, fault="legacy", awaited=awaited, remedy=restart)
+    return grace.act_after(LEGACY_ACLS_GRACE_S, fault="legacy", waiting=waiting, remedy=restart)
 
 
 def _count_servers_in_dns(state: QuorumState) -> int:
@@ -372,17 +372,18 @@ def _wait_for_servers(
         details += (
             f"; if servers are permanently lost, on your computer: {laptop_command(spec.cluster)}"
         )
-    awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
+    alive = f"{server_count} of {spec.servers} servers are alive"
+    waiting = wait("Consul's quorum", private=f": {alive}{details}")
     if state.is_alone:
-        return _retry_auto_join(spec, state, awaited)
-    return wait(awaited)
+        return _retry_auto_join(spec, state, waiting)
+    return waiting
 
 
-def _retry_auto_join(spec: NodeSpec, state: QuorumState, awaited: str) -> Plan:
+def _retry_auto_join(spec: NodeSpec, state: QuorumState, waiting: Plan) -> Plan:
     """Restart a Consul that stays alone for ALONE_GRACE_S, so that it retries cloud auto-join."""
     restart = restart_consul(spec, "it has found no other node, and has to ask the cloud again")
     return state.alone_grace.act_after(
-        ALONE_GRACE_S, fault="alone", awaited=awaited, remedy=restart
+        ALONE_GRACE_S, fault="alone", waiting=waiting, remedy=restart
     )
 
 
@@ -454,7 +455,7 @@ def _diff_restore(restore: UnfinishedRestore) -> Plan:
         return change(START_RESTORE)
     if progress.fix:
         return block(progress.message, fix=progress.fix)
-    return wait(progress.message)
+    return Plan(waits_for=progress.message, public_wait="the cluster's restore from its backup")
 
 
 STEP = Step("quorum", requires=("consul",), observe=observe, diff=diff, is_in_status_line=True)

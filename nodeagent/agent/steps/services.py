@@ -111,8 +111,10 @@ def diff(spec: NodeSpec, state: ServicesState) -> Plan:
         return state.denial_grace.act_after(
             DENIAL_GRACE_S,
             fault="",
-            awaited="Consul to accept this node's token, or else to be restarted after "
-            f"{DENIAL_GRACE_S:.0f} seconds",
+            waiting=wait(
+                "Consul to accept this node's token, or else to be restarted after "
+                f"{DENIAL_GRACE_S:.0f} seconds"
+            ),
             remedy=restart_consul(spec, "it denies a token that the servers accept"),
         )
     if state.denial_grace.is_started:

@@ -366,7 +366,7 @@ def _plan_membership(
     if spec.is_server != swarm.is_manager:
         return _plan_for_wrong_role(spec, state, swarm)
     if swarm.error:
-        return wait(f"the Swarm: {swarm.error}{_recovery_hint(spec, state)}")
+        return wait("the Swarm", private=f": {swarm.error}{_recovery_hint(spec, state)}")
     clean_up = _clean_up_after_join(spec, state, record)
     if clean_up is not None:
         return clean_up
@@ -383,10 +383,9 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
         query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
         if query is not None:
             return change(query)
-    awaited = "the Engine to reach its Swarm's managers"
-    if not spec.is_server:
-        awaited += _HINT_IF_REMOVED
-    return wait(awaited + _recovery_hint(spec, state))
+    hints = "" if spec.is_server else _HINT_IF_REMOVED
+    hints += _recovery_hint(spec, state)
+    return wait("the Engine to reach its Swarm's managers", private=hints)
 
 
 def _recovery_hint(spec: NodeSpec, state: NativeState) -> str:

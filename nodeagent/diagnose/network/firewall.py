@@ -61,6 +61,7 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
             look=tuple(f"nft list table {shell_command(*each.split())}" for each in tables),
             severity="warn" if is_only_for_downloads else "fail",
             explains=explains,
+            is_public=True,
         )
         yield finding if dropped["is_peer_known"] else replace(finding, severity="info", fix=())
 

@@ -74,6 +74,7 @@ def _check_packet_size(facts: Facts) -> Iterator[Finding]:
         f"the largest that arrives has {mtu}",
         evidence=tuple(evidence),
         fix=tuple(fix),
+        is_public=True,
         explains=(*BROKEN_WITHOUT_CLUSTER, "host.net.peers", "unit.consul", "ag.*"),
     )
 

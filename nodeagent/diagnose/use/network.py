@@ -96,12 +96,14 @@ def _check_network(facts: Facts) -> Iterator[Finding]:
     if "name" in found:
         yield failure(
             cause=f"containers do not resolve {found['name']}, although Consul has that name",
+            is_public=True,
             look=(f"ss -lnu 'src {port_numbers.DNS_ADDRESS}'", *look),
             keywords=f"53 {port_numbers.DNS_ADDRESS}",
         )
     if "peer" in found:
         yield failure(
             cause=f"containers do not reach {found['peer']}, although this machine does",
+            is_public=True,
             look=look,
             keywords=f"FORWARD DOCKER-USER {paths.DAEMON_JSON}",
         )

@@ -204,6 +204,7 @@ def _denied_signal_finding(facts: Facts) -> Finding:
     denied = partial(
         failure,
         cause="the processes in a container may not signal each other, so databases hang",
+        is_public=True,
         keywords=str(paths.DAEMON_JSON),
     )
     profile = daemon_json_options(facts).get("seccomp-profile")

@@ -92,7 +92,9 @@ def read(path: Path, key: bytes, into: Path | None = None) -> tuple[dict[str, by
                         _extract_file(source, into, name)
             decryptor.read()  # authenticates the rest, up to the final chunk
         except (CryptoError, EOFError, tarfile.TarError) as error:
-            raise RefusedError(f"{path} is damaged or truncated: use another copy of it") from error
+            raise RefusedError(
+                f"{path} is damaged or truncated", fix="use another copy of it"
+            ) from error
     return parts, user_file_names
 
 
@@ -100,16 +102,18 @@ def _check_header(path: Path, header: bytes, key: bytes) -> None:
     """Raise RefusedError unless the header is that of a backup which we can read with this key."""
     match = re.fullmatch(rb"nodeagent backup (\d{1,9}) ([a-z0-9-]+) (\S+).*\n", header)
     if match is None:
-        raise RefusedError(f"{path} is not a nodeagent backup, or is damaged: use another file")
+        raise RefusedError(
+            f"{path} is not a nodeagent backup, or is damaged", fix="use another file"
+        )
     if int(match[1]) > FORMAT:
         raise RefusedError(
-            f"{path} has format {int(match[1])}, and this nodeagent reads up to {FORMAT}: use the "
-            "release that made it, or a newer one"
+            f"{path} has format {int(match[1])}, and this nodeagent reads up to {FORMAT}",
+            fix="use the release that made it, or a newer one",
         )
     if match[3].decode("latin-1") != _key_id(key):
         raise RefusedError(
-            f"{path} is encrypted with another key: it needs the secrets.json of cluster "
-            f"{match[2].decode()} that made it"
+            f"{path} is encrypted with another key",
+            fix=f"it needs the secrets.json of cluster {match[2].decode()} that made it",
         )
 
 

@@ -129,4 +129,4 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
             files=files,
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise RefusedError(f"{path} is an incomplete backup: use another one") from error
+        raise RefusedError(f"{path} is an incomplete backup", fix="use another one") from error

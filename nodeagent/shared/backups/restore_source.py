@@ -43,8 +43,8 @@ def check_cluster(backup: contents.Backup, cluster: str) -> None:
     backup_cluster = backup.manifest.cluster
     if backup_cluster != cluster:
         raise RefusedError(
-            f"the backup is of cluster {backup_cluster}, not of {cluster}: "
-            f"call this one {backup_cluster}"
+            f"the backup is of cluster {backup_cluster}, not of {cluster}",
+            fix=f"call this one {backup_cluster}",
         )
 
 

@@ -28,6 +28,7 @@ class SelfTest:
     cause: str = ""  # from `diagnose`, like the evidence and the fix
     evidence: tuple[str, ...] = ()
     fix: tuple[str, ...] = ()
+    public_cause: str = ""  # the part of the cause that other nodes may read
 
     @classmethod
     def parse(cls, text: str | None) -> SelfTest | None:

@@ -24,7 +24,7 @@ from tests.unit.diagnose.test_diagnose import ALL, facts_of, healthy
 from tests.unit.fakes import World, make_spec
 
 PRESENT = Conditions("server1", "26.1.5", "6.12.0", has_peers=True)
-FAILURE = SelfTest(PRESENT, "no container starts: password=x", fix=("one", "two"))
+FAILURE = SelfTest(PRESENT, "password=x stops the containers", fix=("one", "two"))
 
 
 @pytest.mark.parametrize(
@@ -45,6 +45,12 @@ def test_the_step_is_done_whatever_the_result(recorded, code) -> None:
     assert (plan.is_done, plan.code) == (True, code)
     assert bool(plan.notice) == (recorded is FAILURE)
     assert "password" not in plan.notice, "workers read it"
+
+
+def test_the_notice_has_the_public_cause() -> None:
+    recorded = replace(FAILURE, public_cause="the firewall drops DNS")
+    notice = step.diff(make_spec(), step.SelfTestState(PRESENT, recorded)).notice
+    assert notice.startswith("its containers do not work: the firewall drops DNS; ")
 
 
 def test_a_failing_test_is_repeated_less_and_less_often(monkeypatch) -> None:
@@ -97,9 +103,9 @@ def test_no_other_fault_makes_a_failed_container_pass() -> None:
 def test_the_firewall_is_the_cause_unless_it_or_its_effect_is_muted(muted: str) -> None:
     sources = {**healthy().sources, **LOST_NAME, **dropped("udp 53", direction="dns")}
     sources["spec"] = {**sources["spec"], "muted": [muted]}
-    causes = [each.cause for each in find_causes(Facts(sources, {}))]
+    causes = [(each.cause, each.is_public) for each in find_causes(Facts(sources, {}))]
     dropping = "the firewall here drops containers' DNS queries (to 169.254.53.53)"
-    assert causes == ([] if muted else [dropping])
+    assert causes == ([] if muted else [(dropping, True)])
 
 
 def test_a_lost_packet_of_full_size_fails_the_test_although_the_container_works() -> None:

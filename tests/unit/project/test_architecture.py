@@ -300,6 +300,14 @@ def test_only_the_clock_waits() -> None:
     assert "_woken.wait(" in SOURCES[f"{ADAPTERS}clock.py"]
 
 
+def test_the_public_part_of_a_wait_quotes_no_error() -> None:
+    for file, text in SOURCES.items():
+        for node in nodes_of(text):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "wait" and node.args:
+                awaited = ast.unparse(node.args[0])
+                assert not re.search(r": |[{.]\w*(error|message|reason|cause)", awaited), file
+
+
 def test_every_module_says_what_it_is() -> None:
     silent = []
     for file, text in SOURCES.items():

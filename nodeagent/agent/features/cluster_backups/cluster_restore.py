@@ -300,10 +300,9 @@ class Restorer:
                 self._report_progress(RestoreProgress(f"this server to {planned}"))
                 self.apply(planned, self.host)
         except HostError as error:
-            plan = wait(f"a retry after a transient error: {error}")
-        except RefusedError as error:  # its text has the form "PROBLEM: FIX"
-            problem, _, fix = str(error).partition(": ")
-            plan = block(problem, fix=fix)
+            plan = wait("a retry after a transient error", private=f": {error}")
+        except RefusedError as error:
+            plan = block(error.problem, fix=error.fix)
         if not plan.changes:
             message = plan.blocked or plan.waits_for or plan.summary
             self._report_progress(RestoreProgress(message, plan.fix, plan.is_done))
@@ -548,7 +547,7 @@ def _swarm_obstacle(state: ClusterRestoreState, swarm: SwarmInfo, swarm_id: str)
             effect="loses-data",
         )
     if not any(node.id == swarm.node_id for node in state.swarm_nodes):
-        return wait(f"the restored Swarm to start: {swarm.error or swarm.state}")
+        return wait("the restored Swarm to start", private=f": {swarm.error or swarm.state}")
     return None
 
 
@@ -583,8 +582,9 @@ def _open_on_server(
     check_cluster(backup, spec.cluster)
     if isinstance(keys, ServerSecrets) and newer_keys(backup, keys, host.pki):
         raise RefusedError(
-            "the cluster's keys were rotated after this machine's were made: create the machines "
-            "again from what `nodeagent user-data CLUSTER.yaml --restore FILE` writes"
+            "the cluster's keys were rotated after this machine's were made",
+            fix="create the machines again from what "
+            "`nodeagent user-data CLUSTER.yaml --restore FILE` writes",
         )
     _check_compatibility(spec, host, backup)
     return backup
@@ -597,7 +597,7 @@ def _fetch_backup(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]
     except HostError:
         if spec.restore.archive is None:
             raise RefusedError(
-                f"no server has the backup to restore: copy it to one of them as {path}"
+                "no server has the backup to restore", fix=f"copy it to one of them as {path}"
             ) from None
         host.web.fetch(spec.restore.archive, path, path.name, lambda: None)
 
@@ -610,14 +610,14 @@ def _check_compatibility(spec: NodeSpec, host: Host, backup: contents.Backup) ->
     needed = backup.manifest.consul
     if version_numbers(agent.version)[:2] < version_numbers(needed)[:2]:
         raise RefusedError(
-            f"the backup is of Consul {needed}, which this {agent.version} cannot read: set that "
-            f"version or a newer one under `consul` in {paths.SPEC}, on all servers"
+            f"the backup is of Consul {needed}, which this {agent.version} cannot read",
+            fix=f"set that version or a newer one under `consul` in {paths.SPEC}, on all servers",
         )
     kind = "classic" if backup.store is None else "native"
     if swarm_mode.decide(spec, host, host.engine.info()).kind != kind:
         raise RefusedError(
-            f"the backup is of a {kind} Swarm, and this node's would not be: create the machines "
-            f"again with `swarm.mode: {kind}`"
+            f"the backup is of a {kind} Swarm, and this node's would not be",
+            fix=f"create the machines again with `swarm.mode: {kind}`",
         )
 
 

@@ -208,7 +208,7 @@ class _RecoveryRun:
             try:
                 plan = self._run_round()
             except HostError as error:
-                plan = wait(f"a transient error to end: {error}")
+                plan = wait("a transient error to end", private=f": {error}")
             if plan.is_done:
                 return plan
             if plan.waits_for not in ("", self.last_wait):
@@ -229,7 +229,7 @@ class _RecoveryRun:
         plan = diff(self.spec, state, self.request)
         has_failed = consul_result.state in ("blocked", "failing")
         if state.raft is None and has_failed and plan.waits_for:
-            plan = wait(f"Consul, which is {cycle.message}")
+            plan = wait("Consul", private=f", which is {cycle.message}")
         if not self.has_printed_evidence:
             self.has_printed_evidence = True
             lines = evidence(state)
@@ -432,7 +432,7 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
     if "swarm" not in state.copies:
         return change(*_copy_swarm(state, request))
     if swarm.state == UNKNOWN_SWARM_STATE:
-        return wait(swarm.error)
+        return Plan(waits_for=swarm.error)
     is_in_cluster = swarm.cluster_id in ("", state.swarm_id)
     if not swarm.is_manager or not is_in_cluster:
         return block(

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.converge.cycle import Cycle, StepResult, preview
+from nodeagent.agent.converge.cycle import Cycle, StepResult, preview, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.agent.operations.progress import ProgressPrinter
-from nodeagent.agent.status import StatusFile
+from nodeagent.agent.status import StatusFile, catalogue_status_line
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.step_states import plan_row
 from nodeagent.commands.plan import plan_json, plan_text
@@ -133,6 +133,16 @@ def test_a_ready_node_shows_its_notices_and_the_steps_that_have_a_reason_code() 
     lines = status_text(status_after([*READY, notice, failed]), 80).splitlines()
     assert "note: a is refused; b is refused" in lines
     assert "  !!  room    could not list images" in lines
+
+
+@pytest.mark.parametrize("private", [": hunter2", " (hunter2)", ", after hunter2"])
+def test_other_nodes_read_no_private_part_of_a_wait_however_it_is_worded(private: str) -> None:
+    plan = wait("the Engine", private=private)
+    step: AnyStep = Step("engine", (), lambda _spec, _host: None, lambda _spec, _state: plan)
+    host = World().machine(make_spec(), "10.10.0.11").host
+    cycle = run_cycle(make_spec(), host, [step], lambda _result: None)
+    assert cycle.message == f"waiting at engine for the Engine{private}"
+    assert catalogue_status_line(cycle) == "waiting at engine for the Engine"
 
 
 def test_status_says_that_the_agent_is_not_running() -> None:
