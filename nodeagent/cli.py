@@ -29,7 +29,7 @@ from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser
 from nodeagent.commands.relay import find_relay
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError
+from nodeagent.core.errors import Exit, HostError, NodeagentError, own_line
 from nodeagent.machine import standard_streams
 
 __all__ = ["main", "make_parser"]
@@ -104,13 +104,15 @@ def _run(argv: Sequence[str]) -> int:
             return relay.run(arguments) if relay else int(arguments.run(arguments))
         except NodeagentError as error:
             standard_streams.interruptions.end()
-            print(f"nodeagent: {error}", file=sys.stderr)
+            print("nodeagent: " + str(error), file=sys.stderr)
             return error.exit_code
         except KeyboardInterrupt:
             standard_streams.interruptions.end()
             if is_changing:
                 again = shell_command("nodeagent", *argv)
-                print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
+                print(
+                    "nodeagent: interrupted. To continue, run:" + own_line(again), file=sys.stderr
+                )
             return 130  # as shells report SIGINT
 
 

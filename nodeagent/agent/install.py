@@ -35,7 +35,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.steps import consul_binary, consul_config, identity
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets, document, spec
@@ -250,7 +250,7 @@ def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) 
         return
     raise RefusedError(
         "this machine was a server, and still has its cluster's keys, which a worker may "
-        "not have: nodeagent reset --drop-secrets, once you have a copy of them"
+        "not have:" + own_line("nodeagent reset --drop-secrets") + ", once you have a copy of them"
     )
 
 

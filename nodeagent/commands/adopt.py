@@ -16,7 +16,7 @@ from nodeagent.commands.bootstrap import check_cluster_name, make_bootstrap
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit, UsageError, own_line
 from nodeagent.machine.ssh.login import Login
 
 if TYPE_CHECKING:
@@ -53,7 +53,8 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.name is not None:
         if arguments.machines is None or arguments.spec_file or arguments.as_found:
             raise UsageError(
-                "to adopt a Swarm over SSH, run: nodeagent adopt NAME MANAGER [--plan]"
+                "to adopt a Swarm over SSH, run:"
+                + own_line("nodeagent adopt NAME MANAGER [--plan]")
             )
         return _run_over_ssh(arguments)
     is_switch = arguments.options or arguments.as_found

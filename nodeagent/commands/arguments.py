@@ -12,7 +12,7 @@ from pathlib import Path
 
 from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, NotRootError, UsageError
+from nodeagent.core.errors import Exit, NotRootError, UsageError, own_line
 from nodeagent.core.quantities import duration_s
 
 #: Scripts can rely on these exit codes, which the commands have always had without an installation.
@@ -114,12 +114,14 @@ def require_linux(command: str) -> None:
 
 
 def _not_a_node_message(command: str) -> str:
-    advice = f"run the command on a node, or see nodeagent {command} --help"
+    advice = "run the command on a node, or see" + own_line(f"nodeagent {command} --help")
     if command == "validate":
-        advice = "specify a file or the cluster directory, as in nodeagent validate CLUSTER"
+        advice = "specify a file or the cluster directory, as in" + own_line(
+            "nodeagent validate CLUSTER"
+        )
     elif _takes_cluster(command):
-        advice = f"specify the cluster directory, as in nodeagent {command} CLUSTER"
-    return f"this machine is not a node: {advice}"
+        advice = "specify the cluster directory, as in" + own_line(f"nodeagent {command} CLUSTER")
+    return "this machine is not a node: " + advice
 
 
 def _takes_cluster(command: str) -> bool:

@@ -13,7 +13,7 @@ from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import UsageError
+from nodeagent.core.errors import UsageError, own_line
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
     if Path(arguments.name).is_file():
         example = shell_command("nodeagent", "bootstrap", "demo", arguments.name)
         raise UsageError(
-            f"{arguments.name} is a file, and the cluster's name comes first: {example}"
+            f"{arguments.name} is a file, and the cluster's name comes first:" + own_line(example)
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
@@ -118,7 +118,7 @@ def _read_targets(
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
         bootstrap = shell_command("nodeagent", "bootstrap", directory.path, "FILE")
-        raise UsageError(f"name a list of machines: {bootstrap}")
+        raise UsageError("name a list of machines:" + own_line(bootstrap))
     servers = [name for name in arguments.servers.split(",") if name]
     if logins := _logins(arguments):
         return machine_list.from_logins(logins, servers, directory.machines())

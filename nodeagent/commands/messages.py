@@ -1,11 +1,10 @@
 """Prints the commands' messages.
 
-On a terminal, a message is wrapped between words, each command in it gets its own line, and
-progress is updated in place. Pipes, the journal and other releases receive it unchanged, as one
-line.
+On a terminal, a message is wrapped between words, and progress is updated in place. Pipes, the
+journal and other releases receive it unchanged.
 
-Commands are recognised by their form, since many arrive in text from another machine. A command
-that is not recognised is simply wrapped like the words around it.
+An indented line that begins with a program's name is a command, and is continued with `\\` if it is
+long. `own_line` in core/errors.py puts a sentence's command on such a line.
 """
 
 from __future__ import annotations
@@ -14,14 +13,13 @@ import re
 import sys
 import textwrap
 import threading
-from collections.abc import Iterator
 
 from nodeagent.commands.command_table import COMMANDS
+from nodeagent.core.errors import for_terminal
 from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
 
-MIN_LONG_HINT_CHARACTERS = 40
 _PROGRAMS = (
     rf"nodeagent (?:--help|{'|'.join(COMMANDS)})(?![\w-])",
     r"ssh (?:-|\S+@)",
@@ -29,17 +27,8 @@ _PROGRAMS = (
     r"systemctl (?:start|stop|restart|enable|disable|unmask) ",
     r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
 )
-# A word for the shell. Punctuation at its end belongs to the sentence, but `.` is a directory.
-_WORD = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^\s`(),;:.]|[,;:.]+(?=[^\s`),;:.]))+|\.\.?(?=\s|$)"""
-_SENTENCE_GOES_ON = r"(?:and|or|on|for|to|if|when|first|there|again|#)(?:\s|$)"
-_ARGUMENT = rf" (?!{_SENTENCE_GOES_ON})(?:{_WORD})"
-_COMMAND = rf"(?:sudo )?(?={'|'.join(_PROGRAMS)})(?:{_WORD})(?:{_ARGUMENT})*"
-# The text that introduces a suggested command. After "could not run", it is a failed command.
-_INTRODUCTION = r"^ +|(?<!^usage)[:;] |(?<!not )\b(?:[Rr]un|[Ss]ee|with|then) "
-_COMMAND_TO_TYPE = re.compile(rf"(?:{_INTRODUCTION})(?P<quoted>`?(?P<command>{_COMMAND})`?)")
-_KEPT_TOGETHER = re.compile(rf"`[^`]+`|{_COMMAND}|(?<!\S)--[a-z-]+ [A-Z]+\b")
-_PARENTHESIS = re.compile(r" \(((?:[^()]|\([^()]*\))+)\)")
-_PUNCTUATION = ",;:. "  # dropped after a command or hint that was moved to its own line
+_COMMAND_LINE = re.compile(rf"( +)((?:sudo )?(?:{'|'.join(_PROGRAMS)}).*)")
+_KEPT_TOGETHER = re.compile(r"`[^`]+`|(?<!\S)--[a-z-]+ [A-Z]+\b")
 _NO_BREAK = "\0"  # stands for a space while textwrap works
 
 _progress_rows = terminal.ProgressRows()
@@ -64,36 +53,19 @@ def say(message: str) -> None:
 def say_on_stderr(message: str) -> None:
     """Print a message that must not mix with JSON or a log; the stream wraps it automatically."""
     with _lock:
-        sys.stderr.write(f"{message}\n")
+        sys.stderr.write(message + "\n")
 
 
 def wrap_message(message: str, columns: int) -> str:
     """Wrap a message to this width. Only a longer word, such as a path, can exceed it."""
-    return "\n".join(part for line in message.split("\n") for part in _lay_out(line, columns))
-
-
-def _lay_out(line: str, columns: int) -> Iterator[str]:
-    margin = " " * (len(line) - len(line.lstrip(" ")))
-    indent = f"{margin}  "
-    for rest in _split_off_hints(line, columns, indent):
-        while found := _COMMAND_TO_TYPE.search(rest):
-            if sentence := rest[: found.start("quoted")].rstrip():
-                yield from wrap_words(sentence, columns, indent)
-            command_indent = margin if found[0] == line else f"{indent}  "
-            yield from wrap_command(found["command"], columns, command_indent)
-            rest = indent + rest[found.end() :].lstrip(_PUNCTUATION)
-        if rest.strip() or rest == line:
-            yield from wrap_words(rest, columns, indent)
-
-
-def _split_off_hints(line: str, columns: int, indent: str) -> list[str]:
-    """Split off a parenthesis as its own paragraph if it has a command, or is long and last."""
-    for found in _PARENTHESIS.finditer(line):
-        is_long = len(line) > columns and len(found[1]) >= MIN_LONG_HINT_CHARACTERS
-        if _COMMAND_TO_TYPE.search(found[1]) or (is_long and found.end() == len(line)):
-            after = line[found.end() :].lstrip(_PUNCTUATION)
-            return [line[: found.start()], indent + found[1], indent + after]
-    return [line]
+    lines = []
+    for line in for_terminal(message).split("\n"):
+        if command := _COMMAND_LINE.fullmatch(line):
+            lines += wrap_command(command[2], columns, indent=command[1])
+        else:
+            margin = " " * (len(line) - len(line.lstrip(" ")))
+            lines += wrap_words(line, columns, f"{margin}  ")
+    return "\n".join(lines)
 
 
 def wrap_words(text: str, columns: int, indent: str) -> list[str]:

@@ -16,7 +16,7 @@ from nodeagent.commands.cluster_argument import (
     refuse_options,
 )
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit, UsageError, own_line
 
 
 def add_to(commands: Any) -> None:
@@ -79,7 +79,7 @@ def _recover_over_ssh(arguments: argparse.Namespace) -> int:
     if is_node() and not arguments.directory.is_dir():
         raise UsageError(
             f"there is no directory {arguments.directory}: run this on your computer. If the "
-            "cluster has no directory, run this on a server: sudo nodeagent recover"
+            "cluster has no directory, run this on a server:" + own_line("sudo nodeagent recover")
         )
     request = recover.RecoverRequest(
         release_reader(None), arguments.gone, is_plan=arguments.plan, is_confirmed=arguments.yes

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from nodeagent.commands.cluster_argument import is_cluster_directory, open_cluster
 from nodeagent.commands.command_table import PUBLIC_COMMANDS
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit, UsageError, own_line
 
 STATE_AFTER = {"pause": "paused", "resume": "not paused"}
 OPTIONS_WITH_PATH = ("--merge", "--restore", "--root", "--secrets", "--spec", "--svg")
@@ -49,7 +49,7 @@ class Relay(NamedTuple):
             if command == "pause":
                 option = ["--node", self.node] if self.node else []
                 resume = shell_command("nodeagent", "resume", cluster.directory.path, *option)
-                cluster.say(f"To end the pause: {resume}")
+                cluster.say("To end the pause:" + own_line(resume))
             return exit_code
 
         machine = machines[0] if self.node else find_server(cluster)[0]
@@ -62,7 +62,7 @@ class Relay(NamedTuple):
         exit_code = relay.run_on(cluster, machine, words)
         if subcommand == "rotate" and exit_code == Exit.OK:
             push = shell_command("nodeagent", "push", cluster.directory.path)
-            cluster.say(f"To renew the directory's keys and user-data: {push}")
+            cluster.say("To renew the directory's keys and user-data:" + own_line(push))
         return exit_code
 
 
@@ -124,4 +124,6 @@ def _refusal(relay: Relay) -> UsageError:
     values = {"CLUSTER": shell_command(relay.directory), "NODE": shell_command(*node) or "NODE"}
     command = re.sub("CLUSTER|NODE", lambda found: values[found[0]], command) or on_node
     name = "secrets new" if name == "secrets" else name
-    return UsageError(f"{name} does not take a cluster directory; for a cluster, run: {command}")
+    return UsageError(
+        f"{name} does not take a cluster directory; for a cluster, run:" + own_line(command)
+    )

@@ -1,4 +1,4 @@
-"""The program's exceptions and exit codes, and `Secret`.
+"""The program's exceptions and exit codes, the layout of their messages, and `Secret`.
 
 Which class to raise depends on who can fix the problem:
 
@@ -7,8 +7,8 @@ Which class to raise depends on who can fix the problem:
 - nobody, because it may be transient: `HostError`. The agent's loop reports it and tries again.
 
 The text is one message for the operator, with the command that helps if there is one. `cli.py`
-prints it and exits with `exit_code`. A terminal gets it wrapped, with the command on a line of its
-own if that follows a colon, "run" or "see" (commands/messages.py).
+prints it and exits with `exit_code`. Append the command with `+ own_line(command)`, so that a
+terminal shows it on a line of its own.
 
 All other exceptions are bugs and show a traceback.
 """
@@ -20,7 +20,10 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:  # the helper process imports this module, and needs no paths
+    from collections.abc import Iterable
     from pathlib import Path
+
+MIN_LONG_HINT_CHARACTERS = 40
 
 
 class Exit(enum.IntEnum):
@@ -35,6 +38,62 @@ class Exit(enum.IntEnum):
     WAITING = 6  # not ready yet, and it may be later
     NOT_ROOT = 77  # EX_NOPERM of sysexits.h
     BAD_SPEC = 78  # EX_CONFIG of sysexits.h
+
+
+class Message(str):
+    """A text that a terminal shows on more lines than a pipe, the journal or another node gets.
+
+    `+`, `str()` and `join_messages` keep the terminal's layout. An f-string drops it.
+    """
+
+    on_terminal: str
+    ends_line: bool  # on a terminal, whatever follows begins a new line
+
+    @classmethod
+    def of(cls, text: str, on_terminal: str, *, ends_line: bool) -> Message:
+        message = cls(text)
+        message.on_terminal = on_terminal
+        message.ends_line = ends_line
+        return message
+
+    def __str__(self) -> str:
+        return self
+
+    def __add__(self, other: str) -> str:
+        if not other:
+            return self
+        rest = for_terminal(other)
+        if self.ends_line and not rest.startswith("\n"):
+            rest = f"\n  {rest.lstrip(',;:. ')}"
+        ends_line = isinstance(other, Message) and other.ends_line
+        return Message.of(f"{self}{other}", self.on_terminal + rest, ends_line=ends_line)
+
+    def __radd__(self, other: str) -> str:
+        return Message.of(other, other, ends_line=False) + self
+
+
+def own_line(command: str) -> str:
+    """Return a command to append to a sentence: after a space, or on a terminal below it."""
+    return Message.of(f" {command}", f"\n    {command}", ends_line=True)
+
+
+def in_parentheses(hint: str) -> str:
+    """Return a hint to append to a sentence. A terminal gets a long one, or a command, below it."""
+    if isinstance(hint, Message) or len(hint) >= MIN_LONG_HINT_CHARACTERS:
+        return Message.of(f" ({hint})", f"\n  {for_terminal(hint)}", ends_line=True)
+    return f" ({hint})" if hint else ""
+
+
+def join_messages(separator: str, messages: Iterable[str]) -> str:
+    """Like `separator.join`, which would drop the terminal's layout."""
+    joined = ""
+    for position, message in enumerate(messages):
+        joined += separator + message if position else message
+    return joined
+
+
+def for_terminal(text: str) -> str:
+    return text.on_terminal if isinstance(text, Message) else text
 
 
 class NodeagentError(Exception):
@@ -55,8 +114,7 @@ class Problem(NamedTuple):
     def __str__(self) -> str:
         location = f"{self.file}:{self.line}" if self.line else self.file
         subject = f"{self.path}: " if self.path else ""
-        hint = f" ({self.hint})" if self.hint else ""
-        return f"{location}: {subject}{self.message}{hint}"
+        return f"{location}: {subject}{self.message}" + in_parentheses(self.hint)
 
 
 class SpecError(NodeagentError):
@@ -65,7 +123,7 @@ class SpecError(NodeagentError):
     exit_code = Exit.BAD_SPEC
 
     def __init__(self, problems: tuple[Problem, ...]) -> None:
-        super().__init__("\n".join(str(problem) for problem in problems))
+        super().__init__(join_messages("\n", map(str, problems)))
         self.problems = problems
 
     @property
@@ -126,9 +184,8 @@ class HostError(NodeagentError):
         words = re.sub(r" at 0x[0-9a-f]+", "", text).split()
         self.cause = " ".join(words) or type(cause).__name__
         self.hint = hint
-        tail = f" ({hint})" if hint else ""
-        message = f"could not {operation} {self.target}: {self.cause}{tail}"
-        super().__init__(message.replace("\n", " "))
+        message = f"could not {operation} {self.target}: {self.cause}" + in_parentheses(hint)
+        super().__init__(message.replace("\n", " ") if "\n" in message else message)
 
 
 class RetryPostponed(HostError):
@@ -181,7 +238,7 @@ class WrongMachine(HostError, RefusedError):
     def __init__(self, name: str, problem: str, fix: str) -> None:
         """`problem` is worded to follow the machine's name."""
         super().__init__("work on", name, f"it {problem}", fix)
-        self._message = f"{name} {problem}: {fix}"
+        self._message = f"{name} {problem}: " + fix
 
     def __str__(self) -> str:
         return self._message

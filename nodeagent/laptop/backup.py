@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -78,7 +78,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     names = backup_names.backup_names([backup.name for backup in listing.backups])
     if not names:
         command = shell_command("nodeagent", "backup", cluster.directory.path, "--now")
-        raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
+        raise RefusedError(f"{machine.name} knows of no backup: take one with" + own_line(command))
     return names[-1]
 
 

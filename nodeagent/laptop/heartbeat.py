@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Problem, Secret, SpecError
+from nodeagent.core.errors import Problem, Secret, SpecError, own_line
 from nodeagent.laptop.directory.directory import HEARTBEAT_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.restic_credentials import DIGEST_SCRIPT
@@ -69,7 +69,7 @@ def push_url(
     )
     status = shell_command("nodeagent", "status", directory.path)
     say(
-        f"The heartbeat has a new address. To see its calls: {status}"
+        "The heartbeat has a new address. To see its calls:" + own_line(status)
         if text
         else "The heartbeat is off."
     )

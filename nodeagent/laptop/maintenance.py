@@ -20,7 +20,13 @@ from typing import Literal
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError
+from nodeagent.core.errors import (
+    Exit,
+    HostError,
+    NodeagentError,
+    RefusedError,
+    own_line,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.quantities import DAY_S
@@ -304,7 +310,7 @@ class Maintenance:
         status = shell_command("nodeagent", "status", self.cluster.directory.path, "--watch")
         raise RefusedError(
             f"{outage.machine.name} was not changed, because {shown or 'the lock is contended'}: "
-            f"run this again when that has ended. To follow it: {status}"
+            f"run this again when that has ended. To follow it:" + own_line(status)
         )
 
     def _has_to_wait(self, outage: Outage, holder: Holder) -> bool:
@@ -331,7 +337,8 @@ class Maintenance:
         directory = str(self.cluster.directory.path)
         command = command_to_finish(holder.purpose, directory, earlier.name)
         raise RefusedError(
-            f"{holder.summary}, which has not finished: add --force, or first run {command}"
+            f"{holder.summary}, which has not finished: add --force, or first run"
+            + own_line(command)
         )
 
     def _earlier_services(self, outage: Outage, text: str) -> tuple[str, ...]:
@@ -433,7 +440,9 @@ class Maintenance:
             self.cluster.say(problem)
             return
         force = shell_command("nodeagent", "drain", self.cluster.directory.path, name, "--force")
-        raise RefusedError(f"{problem}. It was not changed; correct that, or first run {force}")
+        raise RefusedError(
+            f"{problem}. It was not changed; correct that, or first run" + own_line(force)
+        )
 
     def _undrain(self, machine: Target) -> None:
         result = self.call(machine, UNDRAIN_SCRIPT)
@@ -505,7 +514,7 @@ class Maintenance:
         if node.availability == "active":
             return f"{line} down."
         back = shell_command("nodeagent", "drain", self.cluster.directory.path, node.name, "--back")
-        return f"{line} drained. To end that, run: {back}"
+        return f"{line} drained. To end that, run:" + own_line(back)
 
 
 def _is_drained_on_request(node: SwarmNode) -> bool:

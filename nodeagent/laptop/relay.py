@@ -9,7 +9,7 @@ from typing import IO
 
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -102,7 +102,9 @@ def _find_server(cluster: RemoteCluster) -> Target:
         command = shell_command(
             "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
         )
-        error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
+        error.lines.append(
+            "If all are lost, list new machines in a file, and run:" + own_line(command)
+        )
         raise
 
 
@@ -113,4 +115,6 @@ def _require_restore_option(cluster: RemoteCluster, server: Target, option: str)
     )
     if known.exit_code != 0 or option not in known.output:
         upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
-        raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
+        raise RefusedError(
+            f"{server.name} has an earlier release; upgrade first:" + own_line(upgrade)
+        )

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
+from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, lost_node, volumes
@@ -61,7 +61,9 @@ def run(pusher: Pusher, request: RemoveRequest) -> None:
         cluster.say(Done(f"{name} is removed."))
     else:
         again = shell_command("nodeagent", "remove", cluster.directory.path, name, "--destroyed")
-        cluster.say(f"{name} is off the list, but is still a member. To remove it later: {again}")
+        cluster.say(
+            f"{name} is off the list, but is still a member. To remove it later:" + own_line(again)
+        )
 
 
 def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> bool:
@@ -155,7 +157,7 @@ def _wait_until_removed(cluster: RemoteCluster, name: str, *, is_classic: bool) 
         lost = lost_node.ask_about_lost_node(cluster, name)
         if lost.has_quorum and (lost.is_swarm_listed or is_classic) and not lost.entries:
             return
-    hint = f"see {shell_command('nodeagent', 'diagnose', cluster.directory.path)}"
+    hint = "see" + own_line(shell_command("nodeagent", "diagnose", cluster.directory.path))
     raise HostError("remove", name, "the servers have not removed it yet", hint)
 
 
@@ -174,7 +176,7 @@ def _show_restore_commands(cluster: RemoteCluster, name: str) -> None:
         listing = disruption.ask_servers(cluster, servers).listing
     except HostError:
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
-        cluster.say(f"If {name} had volumes, see: {diagnose}")
+        cluster.say(f"If {name} had volumes, see:" + own_line(diagnose))
         return
     locations = volumes.read_locations(cluster, servers, listing)
     onto = next(iter(pins.suitable_nodes([], listing.nodes)), "NODE")
@@ -208,7 +210,7 @@ def _check_answers(
 def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
     return RefusedError(
         f"{machine.name} is the only server: first add another one, or remove the whole "
-        f"cluster with {shell_command('nodeagent', 'uninstall', cluster.directory.path)}"
+        f"cluster with" + own_line(shell_command("nodeagent", "uninstall", cluster.directory.path))
     )
 
 
@@ -377,4 +379,6 @@ class _Removal:
                 self.pusher.carry_out(back, self.lock)
         except NodeagentError as error:
             push = shell_command("nodeagent", "push", cluster.directory.path)
-            cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
+            cluster.say(
+                f"{error}; if {self.machine.name} is to stay in the cluster, run:" + own_line(push)
+            )

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
@@ -78,14 +78,15 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
         )
         raise RefusedError(
-            f"{old.name} is the only server, so a new one needs the cluster's backup: {restore}"
+            f"{old.name} is the only server, so a new one needs the cluster's backup:"
+            + own_line(restore)
         )
     if old.login[1:] != new.login[1:]:
         answers = cluster.inspector.inspect_reachable([old])
         if any(facts.is_node for facts in answers.values()):
             raise RefusedError(
-                f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it: "
-                f"{shell_command('nodeagent', 'remove', cluster.directory.path, old.name)}"
+                f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it:"
+                + own_line(shell_command("nodeagent", "remove", cluster.directory.path, old.name))
             )
 
 
@@ -168,7 +169,7 @@ def _check_is_new(new: Target, facts: MachineFacts) -> None:
         command = new.login.command_line(shell_command("hostnamectl", "set-hostname", new.name))
         raise RefusedError(
             f"the machine at {new.ssh} is called {facts.hostname!r}, and needs the host name of "
-            f"the one that it replaces: {command}"
+            f"the one that it replaces:" + own_line(command)
         )
 
 

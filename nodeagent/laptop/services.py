@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
@@ -33,7 +33,7 @@ class ServicesDown(RefusedError):
         self.names = one_line(", ".join(each.name[:64] for each in left))
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, left[0].name[:64])
         lines = [f"{context}, but these services are not up:", *(f"  {each}" for each in left)]
-        super().__init__("\n".join([*lines, f"To see why, run: {diagnose}"]))
+        super().__init__("\n".join([*lines, "To see why, run:"]) + own_line(diagnose))
 
 
 def find_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmListing]:
@@ -114,7 +114,7 @@ class RemoteServices:
                 except HostError as error:
                     errors[server] = error
         causes = "; ".join(describe_error(server, error) for server, error in errors.items())
-        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
+        hint = "see" + own_line(shell_command("nodeagent", "diagnose", self.cluster.directory.path))
         raise HostError("list", "the services", f"no server answers for the Swarm: {causes}", hint)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, encryption, remove
@@ -60,7 +60,9 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
             cluster.say(paragraph)
         check(cluster, nodes, request)
         if is_plan:
-            cluster.say(f"Nothing was changed. To do it: {_command_to_do_it(cluster, request)}")
+            cluster.say(
+                "Nothing was changed. To do it:" + own_line(_command_to_do_it(cluster, request))
+            )
             return Exit.OK if request.is_plan else Exit.BLOCKED
 
         question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
@@ -107,8 +109,8 @@ def describe_uninstall(
         )
     paragraphs.append(_describe_services(cluster, states))
     download = shell_command("nodeagent", "backup", cluster.directory.path, "--download", ".")
-    advice = "" if is_confirmed else f" To keep the newest one, first run: {download}"
-    paragraphs.append(f"The backups on the nodes are deleted.{advice}")
+    advice = "" if is_confirmed else " To keep the newest one, first run:" + own_line(download)
+    paragraphs.append("The backups on the nodes are deleted." + advice)
     if unlisted := find_unlisted_nodes(cluster, node_state.servers_in(states)):
         paragraphs.append(
             f"These nodes are not in {cluster.directory.machines_file}, and keep nodeagent: "
@@ -162,7 +164,7 @@ def check(
         raise RefusedError(
             "the adopted Swarm is to keep running, and none of these adopted nodes is a manager: "
             f"{', '.join(machine.name for machine in adopted)}. Give one the role server in "
-            f"{directory.machines_file}, and run {command}"
+            f"{directory.machines_file}, and run" + own_line(command)
         )
     # A machine on which an interrupted run has stopped the agent has left already.
     running = [machine for machine, state in states.items() if state.status.is_running]

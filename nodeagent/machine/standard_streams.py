@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, TextIO
 
 from nodeagent.core.control_characters import sanitize
+from nodeagent.core.errors import for_terminal
 
 # How each stream is opened if it was closed. Output then fails only when it is written, so
 # `nodeagent apply >&-` can do its work.
@@ -90,9 +91,10 @@ class _SanitizedStream:
 
     def write(self, text: str) -> int:
         _SanitizedStream.writes += 1
-        shown = sanitize(text)
-        if self._wrap is not None:
-            shown = self._wrap(shown, terminal_size(self._stream).columns)
+        if self._wrap is None:
+            shown = sanitize(text)
+        else:
+            shown = self._wrap(sanitize(for_terminal(text)), terminal_size(self._stream).columns)
         self._interrupt_if_closed(lambda: self._stream.write(shown))
         return len(text)
 

@@ -117,7 +117,7 @@ class Objection:
                 move = shell_command("nodeagent", "move", directory, each.service, each.other_node)
                 lines += ["Or move it to another node with its data:", f"  {move}"]
         lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
-        return "\n".join([*lines, force_advice])
+        return "\n".join(lines) + "\n" + force_advice
 
     @property
     def _by_service(self) -> list[list[LocalData]]:

@@ -21,7 +21,7 @@ from nodeagent.agent.operations.restore import locking, placement, recording, vo
 from nodeagent.agent.steps import consul_config, swarm_mode
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
 from nodeagent.machine.backup.tools import BackupTools
@@ -260,7 +260,7 @@ class Move:
             raise RefusedError(
                 f"the disk of {self.host.network.hostname()} is too full for Consul to record a "
                 f"move. First free {format_size(consul_config.MIN_FREE_BYTES)} there, for example "
-                "with: journalctl --vacuum-size=100M"
+                "with:" + own_line("journalctl --vacuum-size=100M")
             )
         storage = repositories.open_storage(self.spec, self.host)
         restic = storage.repository(CLUSTER_REPOSITORY)
@@ -373,7 +373,7 @@ class Move:
             if own and own[-1].id != move.id:
                 raise RefusedError(
                     f"{self.subject} did not come up on {move.node}, and another command has "
-                    f"taken over: {shell_command(*own[-1].command)}"
+                    f"taken over:" + own_line(shell_command(*own[-1].command))
                 )
             self._finish(move, lock)
 

@@ -42,7 +42,7 @@ from nodeagent.agent.operations import adopt
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
@@ -157,8 +157,10 @@ def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
         adopt.prepare_for_reset(autolock, say)
     with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
-            hint = "systemctl disable --now nodeagent"
-            raise RefusedError(f"the agent is running and would create it all again: {hint}")
+            stop = "systemctl disable --now nodeagent"
+            raise RefusedError(
+                "the agent is running and would create it all again:" + own_line(stop)
+            )
         refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
         cycle = reset(host, lambda _result: autolock.unlock())
     for result in cycle.results:
@@ -236,7 +238,9 @@ def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
         reasons = "; ".join(refused)
         needed = option_by_loss.values()
         options = " ".join(option for option in is_given if option in needed)
-        raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent reset {options}")
+        raise RefusedError(
+            f"{reasons}; or, if nobody needs any of it:" + own_line(f"nodeagent reset {options}")
+        )
 
 
 def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -> Cycle:

@@ -24,7 +24,7 @@ from nodeagent.agent.features.encryption_coordinator import (
 )
 from nodeagent.agent.steps import acting_server
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError
+from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
@@ -77,8 +77,8 @@ class Rotation:
         current = self._latest_secrets()
         if current.rotating not in ("", purpose):
             raise UsageError(
-                f"the rotation of {current.rotating} is not finished yet: nodeagent secrets rotate "
-                f"{current.rotating}"
+                f"the rotation of {current.rotating} is not finished yet:"
+                + own_line(f"nodeagent secrets rotate {current.rotating}")
             )
         if not current.rotating:
             current = self._publish(current, self._with_new_key(current, purpose))

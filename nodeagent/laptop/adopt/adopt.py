@@ -13,7 +13,7 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, LoginError, RefusedError
+from nodeagent.core.errors import HostError, LoginError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption
@@ -278,7 +278,9 @@ def _find_manager(
         if isinstance(answer, LoginError):
             raise answer
         if answer.state == "locked":
-            raise RefusedError(f"the Swarm is locked on {target.name}: docker swarm unlock")
+            raise RefusedError(
+                f"the Swarm is locked on {target.name}:" + own_line("docker swarm unlock")
+            )
     names = ", ".join(target.name for target in given_targets)
     raise RefusedError(f"`docker node ls` fails on {names}: name a manager that has a quorum")
 

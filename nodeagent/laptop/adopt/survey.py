@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core import json_text, port_numbers
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adopt import on_node
 from nodeagent.laptop.bootstrap.preflight import CONSUL_PORTS
@@ -184,8 +184,8 @@ class AdoptionSurvey:
                 yield f"The old entry of {node.name}, which is down, will be removed."
             elif node.role == "manager" and not node.is_reachable:
                 yield one_line(
-                    f"{node.name} still counts in the quorum. If it is permanently lost: "
-                    f"{shell_command('docker', 'node', 'demote', node.id)}"
+                    f"{node.name} still counts in the quorum. If it is permanently lost:"
+                    + own_line(shell_command("docker", "node", "demote", node.id))
                 )
         for member in self.members:
             if member.swarm_node.address != member.target.address:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, Secret
+from nodeagent.core.errors import Exit, RefusedError, Secret, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
 from nodeagent.laptop.bootstrap import containers, preflight, start_over
@@ -82,9 +82,9 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         containers.check_self_tests(bootstrap.shell, request.targets)
     if request.source is not None and directory.is_rehearsal():
         status = shell_command("nodeagent", "status", directory.path)
-        say(f"The rehearsal has succeeded. To look at it: {status}")
+        say("The rehearsal has succeeded. To look at it:" + own_line(status))
         uninstall = shell_command("nodeagent", "uninstall", directory.path)
-        say(f"To end it, destroy its machines, or run: {uninstall}")
+        say("To end it, destroy its machines, or run:" + own_line(uninstall))
         return exit_code
     restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
@@ -251,7 +251,7 @@ class Bootstrap:
                 raise start_over.with_advice(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
                 command = shell_command("nodeagent", "push", self.directory.path)
-                error.followed_by([f"After that edit, run: {command}"])
+                error.followed_by(["After that edit, run:" + own_line(command)])
             raise
 
     def _find_listed_nodes(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodeagent.core.control_characters import shell_command
+from nodeagent.core.errors import own_line
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.docker import context
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login
@@ -17,9 +18,9 @@ def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) ->
     user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
     say(f"User-data for more machines: {user_data}")
     push = shell_command("nodeagent", "push", directory.path)
-    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    say(f"To change settings, edit {directory.cluster_yaml().path} and run:" + own_line(push))
     deploy = shell_command("nodeagent", "deploy", directory.path, "STACK_FILE")
-    say(f"To deploy an application, run: {deploy}")
+    say("To deploy an application, run:" + own_line(deploy))
     login = next(machine for machine in directory.machines() if machine.role == "server").login
     print_docker_context(directory.cluster_name(), login, say)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import RefusedError, own_line
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.user_data import ENGINE_PACKAGE
@@ -182,7 +182,7 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
     if problems:
         raise RefusedError(
             f"{', '.join(problems)}, and each node needs a host name of its own, of letters, "
-            f"digits and dashes: {' && '.join(commands)}"
+            f"digits and dashes:" + own_line(" && ".join(commands))
         )
 
 

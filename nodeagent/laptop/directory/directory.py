@@ -20,7 +20,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
+from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import ignore_files
 from nodeagent.laptop.directory.fingerprints import (
@@ -268,8 +268,8 @@ class ClusterDirectory:
     def other_key_error(self) -> RefusedError:
         return RefusedError(
             f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
-            f"{self.cluster_name()}, whose backups it decrypts. Move it away, and run this again: "
-            f"{self._command_to_move(self.secrets_file)}"
+            f"{self.cluster_name()}, whose backups it decrypts. Move it away, and run this again:"
+            + own_line(self._command_to_move(self.secrets_file))
         )
 
     def command_to_forget_keys(self) -> str:
@@ -296,8 +296,8 @@ class ClusterDirectory:
         cluster_yaml = self.cluster_yaml()
         if not cluster_yaml.text.strip():
             raise UsageError(
-                f"there is no {cluster_yaml.path}; this writes it from the running cluster: "
-                f"{shell_command('nodeagent', 'bootstrap', self.path)}"
+                f"there is no {cluster_yaml.path}; this writes it from the running cluster:"
+                + own_line(shell_command("nodeagent", "bootstrap", self.path))
             )
         self.check_own_cloud_config()
         expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, own_line
 from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.directory.key_files import replace_user_data
@@ -143,7 +143,7 @@ def save_before_reset(
             raise RefusedError(
                 f"{machine.name} may have the last copy of the cluster's key, which could not be "
                 f"saved in {directory.secrets_file}: put an intact copy there, with mode 600. This "
-                f"shows what {machine.name} has: {copy}"
+                f"shows what {machine.name} has:" + own_line(copy)
             )
     return [notice for notice in notices if notice]
 
@@ -175,7 +175,7 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
         return f"it is encrypted: keep {file}, which decrypts it"
     return (
         f"it is encrypted, and {file} does not have the key that decrypts it. This fetches the "
-        f"key from a server: {shell_command('nodeagent', 'bootstrap', directory.path)}"
+        f"key from a server:" + own_line(shell_command("nodeagent", "bootstrap", directory.path))
     )
 
 

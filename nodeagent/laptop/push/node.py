@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret
+from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret, own_line
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
@@ -264,7 +264,7 @@ class NodePush:
             diagnose = shell_command("nodeagent", "diagnose", directory.path)
             raise RefusedError(
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
-                f"either: {failure}. See {diagnose}, and then push again"
+                f"either: {failure}. See" + own_line(diagnose) + ", and then push again"
             )
         self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"

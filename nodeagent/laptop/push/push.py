@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
+from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.core.quantities import version_numbers
@@ -410,7 +410,7 @@ class Pusher:
             else:
                 bootstrap = shell_command("nodeagent", "bootstrap", self.cluster.directory.path)
                 self.cluster.say(
-                    f"{machine.name}: is not a node yet, and is left out; see {bootstrap}"
+                    f"{machine.name}: is not a node yet, and is left out; see" + own_line(bootstrap)
                 )
         return nodes
 
@@ -493,8 +493,8 @@ class Pusher:
         if behind:
             directory = self.cluster.directory
             self.cluster.say(
-                f"{', '.join(behind)}: may lack settings of {directory.path}; see "
-                f"{shell_command('nodeagent', 'push', directory.path, '--plan')}"
+                f"{', '.join(behind)}: may lack settings of {directory.path}; see"
+                + own_line(shell_command("nodeagent", "push", directory.path, "--plan"))
             )
 
 

@@ -13,7 +13,7 @@ from functools import cached_property
 
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -295,16 +295,17 @@ class Situation:
             raise RefusedError(
                 f"no server answers: start one, or correct its line in "
                 f"{self.directory.machines_file}. If all are gone, list new machines in a FILE, "
-                f"and run: {restore}"
+                f"and run:" + own_line(restore)
             )
-        restore = f"switch the servers off, list new machines in a FILE, and run: {restore}"
-        self._check_quarantine(restore)
+        advice = "switch the servers off, list new machines in a FILE, and run:" + own_line(restore)
+        self._check_quarantine(advice)
         if self.is_native and self.swarm_source is None:
-            raise RefusedError(f"no server that answers has the Swarm's log: {restore}")
+            raise RefusedError("no server that answers has the Swarm's log: " + advice)
         if len(self._swarm_ids) > 1:
             raise RefusedError(
                 "the servers are in different Swarms, and Consul cannot say which is the "
-                "cluster's. On those in the wrong one, run: docker swarm leave --force"
+                "cluster's. On those in the wrong one, run:"
+                + own_line("docker swarm leave --force")
             )
         for machine in self.lead_tasks():
             files = self.swarm(machine).files
@@ -312,7 +313,7 @@ class Situation:
                 raise RefusedError(
                     "the Swarm has autolock, with which Docker cannot continue from one manager. "
                     "If most managers are left, run `docker swarm unlock` on each; otherwise "
-                    f"{restore}"
+                    + advice
                 )
         self._check_daemons()
         self._check_connections()
@@ -342,7 +343,7 @@ class Situation:
                 diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                 raise RefusedError(
                     f"{'Consul' if is_consul_down else 'Docker'} does not run on {server.name}, "
-                    f"which has to be fixed first: {diagnose}"
+                    f"which has to be fixed first:" + own_line(diagnose)
                 )
 
     def _check_connections(self) -> None:
@@ -366,7 +367,7 @@ class Situation:
                     diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                     raise RefusedError(
                         f"{server.name} cannot reach {owner.name} at {endpoint}, which has to be "
-                        f"fixed first: {diagnose}"
+                        f"fixed first:" + own_line(diagnose)
                     )
 
     # -- Descriptions

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
+from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import volumes
@@ -76,7 +76,9 @@ class _WaitTimedOut(HostError):
 
     def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
         cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
-        super().__init__("wait for", machine.name, cause, f"see {diagnose}, and run this again")
+        super().__init__(
+            "wait for", machine.name, cause, "see" + own_line(diagnose) + ", and run this again"
+        )
         self.machine = machine
 
 
@@ -115,10 +117,13 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
         command = shell_command("nodeagent", "recover", cluster.directory.path, *options, "--yes")
         if lost:
             cluster.say(
-                f"Nothing was changed. Once those servers are permanently off, run: {command}"
+                "Nothing was changed. Once those servers are permanently off, run:"
+                + own_line(command)
             )
         else:
-            cluster.say(PLAN_ENDING if is_asked else f"Nothing was changed. To do it: {command}")
+            cluster.say(
+                PLAN_ENDING if is_asked else "Nothing was changed. To do it:" + own_line(command)
+            )
         return Exit.OK if request.is_plan else Exit.BLOCKED
     question = f"Recover cluster {cluster.directory.cluster_name()}?"
     if lost:
@@ -153,7 +158,7 @@ def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool
     states = recovery.states
     if waiting := [each.name for each in states if states[each].status.state != "ready"]:
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
-        left.append(f"Not ready: {', '.join(waiting)}; see {diagnose}")
+        left.append(f"Not ready: {', '.join(waiting)}; see" + own_line(diagnose))
     for line in left:
         cluster.say(line)
     if situation.is_native and not (left or is_plan):  # an earlier run may have stopped for them
@@ -243,7 +248,10 @@ class Recovery:
                 "nodeagent", "remove", cluster.directory.path, name, "--destroyed"
             )
             lines.append(
-                f"When {name} is back, run: {recover}\nIf it is permanently lost, run: {remove}"
+                f"When {name} is back, run:"
+                + own_line(recover)
+                + "\nIf it is permanently lost, run:"
+                + own_line(remove)
             )
         for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
             broken = self._broken_unlisted_nodes(situation)
@@ -256,8 +264,8 @@ class Recovery:
         return [
             *lines,
             f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
-            f"Add a line for each to that file, and run: {recover}",
-            f"For a node that is permanently lost, run: {remove}",
+            "Add a line for each to that file, and run:" + own_line(recover),
+            "For a node that is permanently lost, run:" + own_line(remove),
         ]
 
     def describe_lost_volumes(self, situation: Situation) -> list[str]:
@@ -424,7 +432,7 @@ class Recovery:
             self._wait("its Engine to join the gossip", "survey", _workers_outside_gossip)
         except _WaitTimedOut as error:
             restart = error.machine.login.command_line("systemctl restart docker")
-            hint = f"this restarts its containers: {restart}; then run this again"
+            hint = "this restarts its containers:" + own_line(restart) + "; then run this again"
             raise HostError("wait for", error.target, error.cause, hint) from error
 
     def _survey(self, action: Action) -> Situation:
@@ -454,7 +462,7 @@ class Recovery:
                 return self._ask(action, machine)
             if waited_s < POLL_S:
                 self.cluster.say(Progress.of(machine.name, f"try again: {failure_cause(answer)}"))
-        hint = f"see {shell_command('nodeagent', 'diagnose', self.cluster.directory.path)}"
+        hint = "see" + own_line(shell_command("nodeagent", "diagnose", self.cluster.directory.path))
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 
     def _send_release(self, machine: Target) -> None:

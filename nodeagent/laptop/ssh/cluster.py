@@ -15,7 +15,16 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, WrongMachine
+from nodeagent.core.errors import (
+    Exit,
+    HostError,
+    RefusedError,
+    UsageError,
+    WrongMachine,
+    in_parentheses,
+    join_messages,
+    own_line,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -144,15 +153,14 @@ class NoMachineAnswers(HostError):
                 break
 
     def __str__(self) -> str:
-        return "\n  ".join([f"{self.cause}:", *self.lines])
+        return join_messages("\n  ", [f"{self.cause}:", *self.lines])
 
 
 def describe_error(machine: Target, error: HostError) -> str:
     """Return one line with the machine's name, the cause and any hint."""
     if isinstance(error, RemoteCommandFailed):
         return str(error)
-    hint = f" ({error.hint})" if error.hint else ""
-    return one_line(f"{machine.name}: {error.cause}{hint}")
+    return one_line(f"{machine.name}: {error.cause}" + in_parentheses(error.hint))
 
 
 def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
@@ -161,7 +169,8 @@ def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
         upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
         raise RefusedError(
             f"{one_line(name)} has nodeagent {one_line(version[:20])}, which is too old for this "
-            f"release. First install {OLDEST_RELEASE} on this computer, and run: {upgrade}"
+            f"release. First install {OLDEST_RELEASE} on this computer, and run:"
+            + own_line(upgrade)
         )
 
 
@@ -271,7 +280,7 @@ def may_have_begun(machine: Target, command: str, error: HostError) -> HostError
         return error
     hints = [error.hint] if error.hint else []
     hints.append("if it had started there, it may still be running; it was not sent elsewhere")
-    return HostError(f"run {command} on", machine.name, error.cause, "; ".join(hints))
+    return HostError(f"run {command} on", machine.name, error.cause, join_messages("; ", hints))
 
 
 def _failure(machine: Target, result: RemoteResult) -> RemoteCommandFailed:

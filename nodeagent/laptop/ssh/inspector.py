@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, LoginError
+from nodeagent.core.errors import HostError, LoginError, in_parentheses, join_messages
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.bootstrap import machine_facts
@@ -33,8 +33,10 @@ class SeveralLoginsFailed(HostError):
 
     def __init__(self, errors: Sequence[HostError]) -> None:
         super().__init__("log in to", f"{len(errors)} machines", errors[0].cause)
-        lines = [one_line(f"{each.target}: {each.cause} ({each.hint})") for each in errors]
-        self.args = ("\n  ".join([f"could not log in to {self.target}:", *lines]),)
+        lines = [
+            one_line(f"{each.target}: {each.cause}" + in_parentheses(each.hint)) for each in errors
+        ]
+        self.args = (join_messages("\n  ", [f"could not log in to {self.target}:", *lines]),)
 
 
 @frozen_dataclass
@@ -124,7 +126,7 @@ class SshInspector:
             if len(errors) == 1 or errors[-1].cause != errors[-2].cause:
                 activity = f"wait for it to accept our login: {one_line(errors[-1].cause)}"
                 self.say(Progress.of(target.name, f"{activity} ({_IF_LOGIN_IS_WRONG})"))
-        hint = f"correct its login if that is wrong, or {errors[-1].hint or 'run this again'}"
+        hint = "correct its login if that is wrong, or " + (errors[-1].hint or "run this again")
         raise LoginError("log in to", target.name, errors[-1].cause, hint)
 
 

@@ -9,7 +9,7 @@ from dataclasses import field
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, WrongMachine
+from nodeagent.core.errors import HostError, RefusedError, WrongMachine, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
@@ -139,7 +139,10 @@ def servers_in(states: Mapping[Target, NodeState]) -> list[Target]:
 def describe_drained(cluster: RemoteCluster, machine: Target, state: NodeState) -> str:
     command = draining_command(state.drained_marker)
     fix = command_to_finish(command, str(cluster.directory.path), machine.name)
-    return f"{machine.name}: is drained by a `{command}` that has not finished; this ends it: {fix}"
+    return (
+        f"{machine.name}: is drained by a `{command}` that has not finished; this ends it:"
+        + own_line(fix)
+    )
 
 
 def read_required_states(
@@ -178,4 +181,4 @@ def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> 
         resume = shell_command(
             "nodeagent", "resume", cluster.directory.path, "--node", machine.name
         )
-        raise RefusedError(f"{machine.name} is paused; first run: {resume}")
+        raise RefusedError(f"{machine.name} is paused; first run:" + own_line(resume))

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, LoginError
+from nodeagent.core.errors import Exit, HostError, LoginError, join_messages, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
@@ -67,12 +67,12 @@ class NotReady(HostError):
     """A new node has not become ready."""
 
     def __init__(self, target: Target, status: NodeStatus) -> None:
-        hint = f"for details, run {target.login.command_line('nodeagent diagnose')}"
+        hint = "for details, run" + own_line(target.login.command_line("nodeagent diagnose"))
         super().__init__("wait for", target.name, status.message, hint)
         self.status = status
 
     def followed_by(self, lines: Sequence[str]) -> NotReady:
-        self.args = ("\n".join([str(self), *lines]),)
+        self.args = (join_messages("\n", [str(self), *lines]),)
         return self
 
 

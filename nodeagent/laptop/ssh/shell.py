@@ -19,7 +19,14 @@ from typing import IO
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, LoginError, RefusedError, WrongMachine
+from nodeagent.core.errors import (
+    HostError,
+    LoginError,
+    RefusedError,
+    WrongMachine,
+    join_messages,
+    own_line,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -359,7 +366,7 @@ class CheckedShell:
             other_fixes.append("if it has missed `secrets rotate ca`, give it the new keys")
         if not self._learned:  # no server has the directory's key
             command = self._directory.command_to_forget_keys()
-            other_fixes.append(f"if the cluster was recreated: {command}")
+            other_fixes.append("if the cluster was recreated:" + own_line(command))
         return self._wrong_cluster_error(login, problem, *other_fixes)
 
     def _unconfirmed_error(self) -> RefusedError:
@@ -369,8 +376,8 @@ class CheckedShell:
         return RefusedError(
             f"{directory.path} has neither keys nor fingerprints, and only {self._learned_from} "
             f"answers, which could be in another cluster of this name. Check its login in "
-            f"{directory.machines_file}. If that is right, run: "
-            f"{shell_command('echo', key)} >>{file}"
+            f"{directory.machines_file}. If that is right, run:"
+            + own_line(f"{shell_command('echo', key)} >>{file}")
         )
 
     def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
@@ -380,7 +387,9 @@ class CheckedShell:
                 "take it out of the list, or out of that cluster (nodeagent leave, then nodeagent "
                 "reset there)"
             )
-        return WrongMachine(self._name(login), problem, "; or, ".join([fix, *other_fixes]))
+        return WrongMachine(
+            self._name(login), problem, join_messages("; or, ", [fix, *other_fixes])
+        )
 
 
 def _ask_identity(client: RemoteShell, login: str) -> MachineIdentity:

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import IO
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, LoginError
+from nodeagent.core.errors import HostError, LoginError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.ssh import connections, interpreter, pipes
@@ -60,7 +60,7 @@ class HostKeyMismatch(HostError):
     def __init__(self, machines: str, keys: str, commands: str) -> None:
         self.keys = keys
         self.commands = commands
-        hint = f"if a provider gave an old address to a new machine: {commands}"
+        hint = "if a provider gave an old address to a new machine:" + own_line(commands)
         super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
 
 
@@ -282,9 +282,9 @@ class SshClient:
             return result
         if result.last_line.endswith("verification failed."):
             raise self._known_hosts_of(machine).rejection(machine, result.errors.strip())
-        hint = f"try: {Login.parse(machine).command_line()}"
+        hint = "try:" + own_line(Login.parse(machine).command_line())
         if "Permission denied" in result.last_line:
-            hint = f"run ssh-add if your key has a passphrase, or {hint}"
+            hint = "run ssh-add if your key has a passphrase, or " + hint
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
     def _execute(
@@ -352,7 +352,7 @@ class SshClient:
         except OSError as error:
             raise HostError("run", "ssh", error) from error
         if exit_code == SSH_ERROR_EXIT_CODE:
-            hint = f"try: {Login.parse(machine).command_line()}"
+            hint = "try:" + own_line(Login.parse(machine).command_line())
             raise LoginError("run a command on", machine, "the connection has failed", hint)
         return exit_code
 

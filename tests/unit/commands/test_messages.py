@@ -5,12 +5,13 @@ from __future__ import annotations
 import io
 import shlex
 import sys
+from pathlib import Path
 
 import pytest
 
 from nodeagent.cli import main
 from nodeagent.commands.messages import say, wrap_message
-from nodeagent.core.errors import Exit
+from nodeagent.core.errors import Exit, HostError, in_parentheses, join_messages, own_line
 from nodeagent.core.progress import Progress
 from nodeagent.machine import standard_streams
 
@@ -36,33 +37,45 @@ def on_terminal(monkeypatch: pytest.MonkeyPatch, kind: str = "xterm") -> Termina
     ("message", "lines"),
     [
         pytest.param(
-            "birch is paused: run ssh -p 22 root@b nodeagent resume",
+            "birch is paused: run" + own_line("ssh -p 22 root@b nodeagent resume"),
             ["birch is paused: run", "    ssh -p 22 root@b nodeagent resume"],
             id="at-the-end",
         ),
         pytest.param(
-            "It fails. See nodeagent diagnose demo, and then push again",
+            "It fails. See" + own_line("nodeagent diagnose demo") + ", and then push again",
             ["It fails. See", "    nodeagent diagnose demo", "  and then push again"],
             id="in-the-middle",
         ),
         pytest.param(
-            "denied (publickey) (try: ssh root@10.0.0.1); or add --destroyed",
+            "denied (publickey)"
+            + in_parentheses("try:" + own_line("ssh root@10.0.0.1"))
+            + "; or add --destroyed",
             ["denied (publickey)", "  try:", "    ssh root@10.0.0.1", "  or add --destroyed"],
             id="in-a-parenthesis",
         ),
         pytest.param(
-            "first run `nodeagent push demo`.",
-            ["first run", "    nodeagent push demo"],
+            join_messages("\n", ["run" + own_line("git pull"), "or" + own_line("mv a .")]),
+            ["run", "    git pull", "or", "    mv a ."],
+            id="on-several-lines",
+        ),
+        pytest.param(
+            "run:" + own_line("nodeagent logs demo on and for."),
+            ["run:", "    nodeagent logs demo on and for."],
+            id="with-arguments-that-look-like-english",
+        ),
+        pytest.param(
+            "To continue:\n  nodeagent restore demo shop_db --node worker1",
+            ["To continue:", "  nodeagent restore demo shop_db \\", "    --node worker1"],
+            id="from-another-machine",
+        ),
+        pytest.param(
+            "it is an older copy, so run `nodeagent push demo`.",
+            ["it is an older copy, so run", "  `nodeagent push demo`."],
             id="in-backticks",
         ),
         pytest.param(
-            "run: nodeagent backup d --download .",
-            ["run:", "    nodeagent backup d --download ."],
-            id="with-a-dot",
-        ),
-        pytest.param(
-            "a: nodeagent is not installed in /usr/local/no-such-directory",
-            ["a: nodeagent is not installed in", "  /usr/local/no-such-directory"],
+            "  nodeagent is not installed in /usr/local/no-such-directory",
+            ["  nodeagent is not installed in", "    /usr/local/no-such-directory"],
             id="no-command",
         ),
         pytest.param(
@@ -71,13 +84,9 @@ def on_terminal(monkeypatch: pytest.MonkeyPatch, kind: str = "xterm") -> Termina
             id="one-that-failed",
         ),
         pytest.param(
-            "For the client, log in once (ssh root@10.0.0.1), then:",
-            ["For the client, log in once", "  (ssh root@10.0.0.1), then:"],
-            id="one-that-is-only-mentioned",
-        ),
-        pytest.param(
-            "a.yaml:3: is wrong (indent the keys of one section by the same number)",
-            ["a.yaml:3: is wrong", "  indent the keys of one section by the", "  same number"],
+            "a.yaml:3: is wrong"
+            + in_parentheses("indent the keys of one section by the same number"),
+            ["a.yaml:3: is wrong", "  indent the keys of one section by the", "    same number"],
             id="a-long-hint",
         ),
         pytest.param("usage: nodeagent add [-h]", ["usage: nodeagent add [-h]"], id="usage"),
@@ -90,7 +99,9 @@ def test_a_command_gets_a_line_of_its_own(message: str, lines: list[str]) -> Non
 
 def test_a_long_command_is_the_same_for_the_shell() -> None:
     command = "ssh-keygen -R '[10.0.0.1]:22' -f 'a b, c/hosts' && ssh-keygen -R ::1 -f ../a.b/hosts"
-    _, _, *lines = wrap_message(f"no (if it is new: {command})", 40).split("\n")
+    error = HostError("trust", "b", "no", "if it is new:" + own_line(command))
+    assert str(error) == f"could not trust b: no (if it is new: {command})"
+    _, _, *lines = wrap_message(str(error), 40).split("\n")
     assert max(map(len, lines)) <= 40
     assert shlex.split("\n".join(lines).replace("\\\n", "")) == shlex.split(command)
 
@@ -104,6 +115,17 @@ def test_an_error_is_wrapped_only_on_a_terminal(
     terminal = on_terminal(monkeypatch)
     assert main(["bootstrap", "no-such"]) == Exit.USAGE
     assert terminal.getvalue() == f"{text}\n    {command}\n"
+
+
+def test_the_command_in_a_files_hint_is_the_last_line(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("a.txt").write_text("server1 192.0.2.51\n", "utf-8")
+    terminal = on_terminal(monkeypatch)
+    monkeypatch.setenv("COLUMNS", "80")
+    assert main(["validate", "a.txt"]) == Exit.BAD_SPEC
+    assert terminal.getvalue().endswith(":\n    nodeagent validate --machines a.txt\n")
 
 
 @pytest.mark.parametrize(

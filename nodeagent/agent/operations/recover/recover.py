@@ -47,7 +47,7 @@ from nodeagent.agent.steps import consul, node_spec
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError
+from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
@@ -94,7 +94,7 @@ def evidence(state: RecoveryState) -> Iterator[str]:
         if state.database_error:
             yield f"Consul cannot read its database here: {state.database_error}"
         else:
-            yield "Consul does not answer here: systemctl start nodeagent"
+            yield "Consul does not answer here:" + own_line("systemctl start nodeagent")
         return
     leader = without_port(state.leader) or "none"
     yield f"Consul's leader: {leader}"
@@ -158,7 +158,7 @@ def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) ->
     command = _recover_command(request.gone)
     if request.rejoin:
         command += " --rejoin"
-    say(f"Nothing is done yet: {command}")
+    say("Nothing is done yet:" + own_line(command))
 
 
 def _is_cluster_intact(state: RecoveryState) -> bool:
@@ -182,9 +182,12 @@ def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, appl
         copies_directory = request.copies_directory
     say(f"done: {plan.summary}; what was there before is in {copies_directory}")
     if spec.servers == 1:
-        say(f"Next, on each worker that is not ready: sudo {NEW_TOKEN_COMMAND}")
+        say("Next, on each worker that is not ready:" + own_line(f"sudo {NEW_TOKEN_COMMAND}"))
     elif not request.rejoin:
-        say("Next, on each other server that survived: sudo nodeagent recover --yes --rejoin")
+        say(
+            "Next, on each other server that survived:"
+            + own_line("sudo nodeagent recover --yes --rejoin")
+        )
         say(f"Then boot new servers with the same user-data, until there are {spec.servers}.")
 
 

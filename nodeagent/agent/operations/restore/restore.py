@@ -37,7 +37,7 @@ from nodeagent.agent.operations.restore.volume_plan import (
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
@@ -174,7 +174,7 @@ class RestoreOperation:
         if not wanted:
             listing = shell_command("nodeagent", "restore", self.request.directory)
             problem = f"{self.request.name} has no backed-up volume to download"
-            raise RefusedError(f"{problem}. To see the volumes, run: {listing}")
+            raise RefusedError(f"{problem}. To see the volumes, run:" + own_line(listing))
         choices = planner.choose_snapshots(wanted, self._read_backups_of(wanted, planner.records))
         download.send(self.request, choices, storage, self.say, output)
         return Exit.OK
@@ -548,7 +548,7 @@ class RestoreOperation:
         return (
             f"no backup{time} has a {request.kind or 'service or stack'} {request.name}; other "
             f"things are written KIND/NAME, such as volume/{request.name}. To see the volumes, "
-            f"run: {shell_command('nodeagent', 'restore', request.directory)}"
+            f"run:" + own_line(shell_command("nodeagent", "restore", request.directory))
         )
 
     def _why_nothing_to_restore(self) -> str:

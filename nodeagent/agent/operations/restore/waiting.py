@@ -17,7 +17,7 @@ from nodeagent.agent.features.volume_backups.restore_events import why_not_retur
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
@@ -210,7 +210,9 @@ def until_released(host: Host, names: Collection[str]) -> None:
         held = [each.name for each in services if each.name in names and holds.is_held(each)]
         if not held:
             return
-    raise HostError("release", held[0], "no server has done it", "see nodeagent status")
+    raise HostError(
+        "release", held[0], "no server has done it", "see" + own_line("nodeagent status")
+    )
 
 
 def until_up(
