@@ -78,10 +78,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     return exit_code
 
 
-def _wrap_errors(text: str, columns: int) -> str:
+def _wrap_errors(text: str) -> str:
     from nodeagent.commands.messages import wrap_message
+    from nodeagent.core.wrap_text import terminal_size
 
-    return wrap_message(text, columns)
+    return wrap_message(text, terminal_size().columns)
 
 
 def _run(argv: Sequence[str]) -> int:

@@ -17,7 +17,7 @@ import threading
 from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core.errors import for_terminal
 from nodeagent.core.progress import Done, Progress
-from nodeagent.core.wrap_text import wrap_command
+from nodeagent.core.wrap_text import terminal_size, wrap_command
 from nodeagent.machine import standard_streams, terminal
 
 _PROGRAMS = (
@@ -41,7 +41,7 @@ def say(message: str) -> None:
         standard_streams.interruptions.end()
     text = message
     if sys.stdout.isatty():
-        text = wrap_message(message, standard_streams.terminal_size(sys.stdout).columns)
+        text = wrap_message(message, terminal_size().columns)
     with _lock:
         if isinstance(message, Progress) and terminal.supports_escape_sequences():
             _progress_rows.show(message.machine, text)

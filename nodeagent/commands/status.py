@@ -130,9 +130,9 @@ def _screen_for(arguments: argparse.Namespace) -> contextlib.AbstractContextMana
 
 def _with_summary_in_view(text: str, summary: str) -> str:
     """Put the summary first if the text is taller than the terminal, which cuts off its end."""
-    import shutil
+    from nodeagent.core.wrap_text import terminal_size
 
-    size = shutil.get_terminal_size()
+    size = terminal_size()
     if text.count("\n") < size.lines:
         return text
     return f"{summary[: size.columns]}\n{text}"

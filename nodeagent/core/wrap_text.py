@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import sys
@@ -113,11 +114,17 @@ def _fill(message: str, width: int) -> list[str]:
     return textwrap.wrap(message, width, break_on_hyphens=False) or [""]
 
 
+def terminal_size() -> os.terminal_size:
+    """Return the size of standard output's terminal, or else 80 by 24; $COLUMNS overrides both."""
+    size = shutil.get_terminal_size()
+    return os.terminal_size((size.columns or 80, size.lines or 24))  # Python 3.10 can return 0
+
+
 def columns() -> int:
     """Return how wide the terminal is; 80 where there is none."""
     if not sys.stdout.isatty():
         return 80
-    return shutil.get_terminal_size((80, 24)).columns
+    return terminal_size().columns
 
 
 def fix_columns() -> int | None:

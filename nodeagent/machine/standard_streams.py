@@ -13,7 +13,6 @@ import contextlib
 import errno
 import io
 import os
-import re
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, TextIO
@@ -39,7 +38,7 @@ _WRITE_ERRORS = (
 )
 
 
-Wrap = Callable[[str, int], str]  # lays out a text for a number of columns
+Wrap = Callable[[str], str]  # lays out a text for the terminal
 
 
 def prepare(wrap_errors: Wrap | None = None) -> None:
@@ -65,16 +64,6 @@ def prepare(wrap_errors: Wrap | None = None) -> None:
             setattr(sys, name, _SanitizedStream(stream, wrap))
 
 
-def terminal_size(stream: TextIO) -> os.terminal_size:
-    """Return the size of this stream's terminal, or else 80 by 24; $COLUMNS overrides both."""
-    columns, lines = 0, 0
-    with contextlib.suppress(OSError):
-        columns, lines = os.get_terminal_size(stream.fileno())
-    if re.fullmatch("[1-9][0-9]{0,4}", os.environ.get("COLUMNS", "")):
-        columns = int(os.environ["COLUMNS"])
-    return os.terminal_size((columns or 80, lines or 24))
-
-
 def count_writes() -> int:
     """Return a number that grows whenever something is written to either stream."""
     return _SanitizedStream.writes
@@ -91,10 +80,7 @@ class _SanitizedStream:
 
     def write(self, text: str) -> int:
         _SanitizedStream.writes += 1
-        if self._wrap is None:
-            shown = sanitize(text)
-        else:
-            shown = self._wrap(sanitize(for_terminal(text)), terminal_size(self._stream).columns)
+        shown = self._wrap(sanitize(for_terminal(text))) if self._wrap else sanitize(text)
         self._interrupt_if_closed(lambda: self._stream.write(shown))
         return len(text)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import select
-import shutil
 import sys
 import termios
 import tty
@@ -13,6 +12,7 @@ from typing import Any
 
 from nodeagent.core.control_characters import trusted
 from nodeagent.core.errors import RefusedError
+from nodeagent.core.wrap_text import terminal_size
 from nodeagent.machine import standard_streams
 
 # -- Capabilities and full-screen output
@@ -65,7 +65,7 @@ class Screen:
 
         To avoid flicker, the screen is not cleared first, and an unchanged text is not drawn again.
         """
-        height = shutil.get_terminal_size().lines
+        height = terminal_size().lines
         lines = text.removesuffix("\n").split("\n")[: height - 1]
         drawn_lines = "".join(f"{trusted(CLEAR_LINE)}{line}\n" for line in lines)
         frame = trusted(CURSOR_HOME) + drawn_lines + trusted(CLEAR_BELOW)
@@ -126,7 +126,7 @@ class ProgressRows:
 
     def show(self, machine: str, text: str) -> None:
         """Replace the machine's row, or add one; `text` may have several lines."""
-        size = standard_streams.terminal_size(sys.stdout)
+        size = terminal_size()
         rows = {**self._rows, machine: text}
         height = _height(self._rows, size.columns)
         erase = trusted(f"\x1b[{height}A{CLEAR_BELOW}")  # CUU moves the cursor up
@@ -139,7 +139,7 @@ class ProgressRows:
 
 
 def _screen_state() -> object:
-    return standard_streams.count_writes(), standard_streams.terminal_size(sys.stdout)
+    return standard_streams.count_writes(), terminal_size()
 
 
 def _height(rows: dict[str, str], columns: int) -> int:
