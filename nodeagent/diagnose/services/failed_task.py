@@ -575,7 +575,7 @@ def _unknown_pull_error(task: TaskContext) -> Explanation:
 def _registry(image: str) -> str:
     """Return the registry of an image, as a message calls it."""
     host = image_names.registry_of(image)
-    return DOCKER_HUB if host in (image_names.DOCKER_HUB, "registry-1.docker.io") else host
+    return DOCKER_HUB if host in (image_names.DOCKER_HUB, image_names.DOCKER_HUB_API) else host
 
 
 # -- Networks and ports

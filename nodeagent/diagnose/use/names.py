@@ -42,6 +42,7 @@ from nodeagent.diagnose.engine.facts import RESUME_AND_APPLY
 from nodeagent.diagnose.network.dns import RESOLVER, resolve_in_container
 from nodeagent.diagnose.steps import find_step
 from nodeagent.machine.consul.responses import dns_endpoint
+from nodeagent.machine.docker.image_names import DOCKER_HUB_API
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
@@ -281,14 +282,13 @@ CLUSTER_NAMES = FactSource("try.cluster_names", _compare_names, is_slow=True)
 
 ANY_NAME = "any name below "  # a random name is in no cache; "no such name" is an answer
 NO_SUCH_NAME = ("Name or service not known", "No address associated with hostname")
-DOCKER_HUB = "registry-1.docker.io"
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
 MAX_NETWORKS = 3  # in each of which one container looks up a name
 
 
 def _needed_hosts(context: Context) -> set[str]:
     """Return the host names that this machine needs: of package sources and of registries."""
-    hosts = {DOCKER_HUB}
+    hosts = {DOCKER_HUB_API}
     for pattern in (*SOURCE_LISTS, str(paths.DAEMON_JSON)):
         for path in context.probes.glob(pattern):
             text = re.sub(r"(?m)^\s*#.*", "", context.read_text(path))
@@ -303,7 +303,7 @@ def _probe_names(context: Context) -> ProbeResults:
     hosts = _needed_hosts(context)
     names = sorted(hosts) + [f"{ANY_NAME}{host}" for host in sorted(hosts)[:3]]
     container_by_probe = _one_container_per_network(
-        context, min(hosts - {DOCKER_HUB}, default=DOCKER_HUB)
+        context, min(hosts - {DOCKER_HUB_API}, default=DOCKER_HUB_API)
     )
     names += container_by_probe
 

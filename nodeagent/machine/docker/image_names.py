@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 DOCKER_HUB = "docker.io"
+DOCKER_HUB_API = "registry-1.docker.io"  # the host that serves it
 _HUB_HOSTS = (DOCKER_HUB, "index.docker.io")
 
 

@@ -24,6 +24,7 @@ import urllib3
 
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
+from nodeagent.machine.docker.image_names import DOCKER_HUB, DOCKER_HUB_API
 from nodeagent.machine.linux.system_calls import memfd_create
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.http_download import (
@@ -77,8 +78,8 @@ class Repository:
         name, separator, digest = name.partition("@")
         name, _, tag = name.partition(":")
         self._reference = digest if separator else tag or "latest"
-        if registry == "docker.io":
-            registry = "registry-1.docker.io"
+        if registry == DOCKER_HUB:
+            registry = DOCKER_HUB_API
             name = name if "/" in name else f"library/{name}"
         scheme = "https"
         if registry.startswith(("localhost", "127.")):  # insecure registries, as for dockerd
