@@ -430,8 +430,8 @@ class Grant:
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
     # The identities of the volumes that were deleted by mistake, whose backups must not expire.
     deleted: Mapping[str, str] = field(default_factory=dict)
-    # The volumes on the node that no container shows, each with its retired services.
-    of_retired: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # The volumes on the node that no container shows, each with its retired services, if any.
+    without_container: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 @frozen_dataclass

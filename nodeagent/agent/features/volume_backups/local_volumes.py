@@ -45,12 +45,12 @@ def select(
     shared: SharedStorage,
     now: float,
     strays: Collection[str] = (),
-    of_retired: Mapping[str, Sequence[str]] | None = None,
+    without_container: Mapping[str, Sequence[str]] | None = None,
 ) -> tuple[VolumeState, ...]:
     """Return the known volumes, together with any new ones that the tasks' containers mount.
 
     A volume that no longer has a container, as after `docker service scale`, is still backed up. A
-    stray copy is backed up only while a container uses it. `of_retired` is as in `Grant`.
+    stray copy is backed up only while a container uses it. `without_container` is as in `Grant`.
     """
     mounted: set[str] = set()
     services_by_name: dict[str, set[str]] = {}
@@ -61,7 +61,7 @@ def select(
             for mount in backed_up_mounts(service, shared):
                 services_by_name.setdefault(mount.source, set()).add(container.service)
     states = {state.name: state for state in known}
-    for name, retired in (of_retired or {}).items():
+    for name, retired in (without_container or {}).items():
         if (is_bind(name) or name in volumes) and (retired or name not in states):
             services_by_name.setdefault(name, set()).update(retired)
     for name, state in states.items():

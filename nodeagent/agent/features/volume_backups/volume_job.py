@@ -128,7 +128,7 @@ class VolumeJob:
             shared,
             now,
             grant.strays,
-            grant.of_retired,
+            grant.without_container,
         )
         skipped = {each.name for each in states if _has_no_files(each.name, volumes)}
         states = tuple(replace(s, is_active=False) if s.name in skipped else s for s in states)

@@ -206,7 +206,7 @@ def _grant_changes(
             saves=tuple(_granted_save(restore, swarm) for restore in saves),
             strays=tuple(strays.get(name, ())),
             deleted={volume: at.identity for volume, at in deleted.items() if at.node == name},
-            of_retired=_volumes_of_retired(name, locations),
+            without_container=_volumes_without_container(name, locations),
         )
         news += [(each.id, each.may_exchange) for each in grant.restores]
         news += [(each.id, each.action) for each in grant.saves]
@@ -228,7 +228,7 @@ def _strays_by_node(locations: Locations) -> dict[str, list[str]]:
     return strays
 
 
-def _volumes_of_retired(node: str, locations: Locations) -> dict[str, tuple[str, ...]]:
+def _volumes_without_container(node: str, locations: Locations) -> dict[str, tuple[str, ...]]:
     """Return the retired services by their volumes on a node, where they have no container left.
 
     A volume whose service was removed before its first backup is listed without any.

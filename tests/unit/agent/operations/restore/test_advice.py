@@ -79,8 +79,8 @@ def test_the_volume_of_a_retired_job_is_backed_up_without_a_container():
     home = SwarmNode("a", "a", "worker", "ready", labels={location_label("reports"): "true"})
     nodes = [home, replace(home, id="b", name="b", labels={})]
     locations = Locations(SwarmListing([SwarmService.with_spec(spec)], (), nodes), KEYS, {})
-    assert not volumes._volumes_of_retired("b", locations)
-    granted = volumes._volumes_of_retired("a", locations)
+    assert not volumes._volumes_without_container("b", locations)
+    granted = volumes._volumes_without_container("a", locations)
     present = {"reports": Volume({"Name": "reports"})}
     [state] = local_volumes.select((), (), present, {}, NOTHING_SHARED, 1, (), granted)
     assert (state.name, state.services, state.is_active) == ("reports", ("report",), True)
@@ -88,7 +88,9 @@ def test_the_volume_of_a_retired_job_is_backed_up_without_a_container():
 
 def test_a_volume_whose_service_was_removed_before_its_first_backup_is_backed_up():
     home = SwarmNode("a", "a", "worker", "ready", labels={location_label("old"): "true"})
-    granted = volumes._volumes_of_retired("a", Locations(SwarmListing([], (), [home]), KEYS, {}))
+    granted = volumes._volumes_without_container(
+        "a", Locations(SwarmListing([], (), [home]), KEYS, {})
+    )
     present = {"old": Volume({"Name": "old"})}
     [state] = local_volumes.select((), (), present, {}, NOTHING_SHARED, 1, (), granted)
     assert (state.name, state.is_active) == ("old", True)
