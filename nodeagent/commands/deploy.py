@@ -124,7 +124,7 @@ def _read_project(arguments: argparse.Namespace) -> Project:
 
 def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], None]) -> None:
     """Files outside the project and the working directory are not in the user's repository."""
-    from nodeagent.laptop.ignore_files import keep_out_of_git, keep_out_of_images
+    from nodeagent.laptop.ignore_files import keep_out_of_git, keep_out_of_images, report
 
     base = project.paths[0].parent
     paths = [Path(os.path.abspath(path)) for path in project.secret_files]
@@ -136,9 +136,7 @@ def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], No
         changed += keep_out_of_images(files, others, Path())
     except HostError as error:  # such as a checkout that is mounted read-only
         say(f"The stack's secrets are not ignored by git and Docker: {error}")
-    if changed:
-        names = " and ".join(os.path.relpath(file) for file in changed)
-        say(f"Added the files with the stack's secrets to {names}.")
+    report("the stack's secrets", changed, say)
 
 
 def _deploy(

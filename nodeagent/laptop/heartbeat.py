@@ -62,7 +62,7 @@ def push_url(
     if is_plan:
         say(f"The heartbeat would {'get a new address' if text else 'be turned off'}.")
         return True
-    directory.ignore_keys()
+    directory.ignore_keys(say)
     arguments = (keys.heartbeat, keys.heartbeat_url if text else "")
     shell.run(
         server.ssh, STORE_SCRIPT, *arguments, stdin=text.encode(), timeout_s=COMMAND_TIMEOUT_S

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from nodeagent.machine.protocols import Files
@@ -17,8 +17,8 @@ GITIGNORE = ".gitignore"
 DOCKERIGNORE = ".dockerignore"
 
 
-def append(files: Files, file: Path, patterns: Iterable[str], comment: str = COMMENT) -> bool:
-    """Add the patterns that an ignore file lacks, and return whether there were any."""
+def append(files: Files, file: Path, patterns: Iterable[str], comment: str = COMMENT) -> list[Path]:
+    """Add the patterns that an ignore file lacks; return the file if that has changed it."""
     text = files.read(file) or ""
     listed = {line.strip().lstrip("\ufeff!").strip("/") for line in text.splitlines()}
     missing = [pattern for pattern in patterns if pattern.strip("/") not in listed]
@@ -26,13 +26,13 @@ def append(files: Files, file: Path, patterns: Iterable[str], comment: str = COM
         end = "\r\n" if "\r\n" in text else "\n"
         separator = end if text and not text.endswith("\n") else ""
         files.write(file, text + separator + end.join([comment, *missing, ""]), None)
-    return bool(missing)
+    return [file] if missing else []
 
 
 def keep_out_of_git(files: Files, paths: Sequence[Path], base: Path) -> list[Path]:
     """Ignore these paths below `base`, even before it is a repository; return the changed files."""
     patterns = [f"/{pattern}" for pattern in _patterns(paths, base)]
-    return [base / GITIGNORE] if append(files, base / GITIGNORE, patterns) else []
+    return append(files, base / GITIGNORE, patterns)
 
 
 def keep_out_of_images(files: Files, paths: Sequence[Path], base: Path) -> list[Path]:
@@ -42,6 +42,12 @@ def keep_out_of_images(files: Files, paths: Sequence[Path], base: Path) -> list[
         for file in _dockerignore_files(files, Path(os.path.abspath(base)))
         if append(files, file, _patterns(paths, file.parent))
     ]
+
+
+def report(subject: str, changed: Iterable[Path], say: Callable[[str], None]) -> None:
+    """Tell the user which ignore files have changed, if any."""
+    if names := dict.fromkeys(map(os.path.relpath, changed)):
+        say(f"Added the files with {subject} to {' and '.join(names)}.")
 
 
 def _dockerignore_files(files: Files, base: Path) -> Iterator[Path]:

@@ -67,7 +67,7 @@ class NodeFiles:
         if not cluster.agent.url and not cluster.agent.package:
             program = request.find_program(processor)
             preflight.check_processor(server.name, processor, program)
-        self.directory.ignore_keys()
+        self.directory.ignore_keys(self.say)
         if request.source is not None:
             keys = request.source.keys
             sha256 = request.source.sha256

@@ -354,17 +354,18 @@ class ClusterDirectory:
         ordered = sorted(targets, key=lambda target: target.role)
         self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
 
-    def ignore_keys(self) -> None:
+    def ignore_keys(self, say: Callable[[str], None]) -> None:
         """Keep the keys out of git, and the directory out of images that are built around it."""
         file = self.path / ignore_files.GITIGNORE
-        ignore_files.append(self.files, file, FILES_WITH_KEYS)
+        changed = ignore_files.append(self.files, file, FILES_WITH_KEYS)
         ignore_files.append(self.files, file, [_OLD_KNOWN_HOSTS], "# ssh-keygen -R leaves this.")
         path = Path(os.path.abspath(self.path))
         if path == Path.cwd():  # the directory may be the build context itself
             patterns = [pattern.lstrip("/") for pattern in FILES_WITH_KEYS]
-            ignore_files.append(self.files, path / ignore_files.DOCKERIGNORE, patterns)
+            changed += ignore_files.append(self.files, path / ignore_files.DOCKERIGNORE, patterns)
         with contextlib.suppress(HostError):  # the user may not own the directory above
-            ignore_files.keep_out_of_images(self.files, [path], path.parent)
+            changed += ignore_files.keep_out_of_images(self.files, [path], path.parent)
+        ignore_files.report("the cluster's keys", changed, say)
 
 
 def shared_settings(node: Cluster) -> Cluster:

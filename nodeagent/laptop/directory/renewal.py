@@ -6,7 +6,7 @@ Every command that deletes the keys on a machine calls `save_before_reset` first
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.control_characters import shell_command
@@ -49,10 +49,8 @@ def renew_user_data(
     if not is_current or not directory.files.exists(worker_file):
         for_workers = fetch_user_data(directory, installer, server, "worker")
         texts = {worker_file: directory.with_own_cloud_config(for_workers), **texts}
-    directory.ignore_keys()
-    notice = _renew_secrets(directory, secrets_in_user_data(for_servers), pki)
-    if notice:
-        installer.say(notice)
+    directory.ignore_keys(installer.say)
+    _renew_secrets(directory, secrets_in_user_data(for_servers), pki, installer.say)
     replace_user_data(texts, directory.files)
     return for_servers
 
@@ -95,30 +93,30 @@ def _staged_text(user_data: str, name: str) -> str:
 # -- Saving the keys
 
 
-def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> str:
+def _renew_secrets(
+    directory: ClusterDirectory, servers_text: str, pki: Pki, say: Callable[[str], None]
+) -> None:
     """Save a server's secrets.json, unless the directory has the same or a newer one.
 
-    An unreadable file is first kept under another name, and a notice about that is returned;
-    otherwise the result is "". Raises RefusedError if the directory has the key of another cluster.
+    An unreadable file is first kept under another name. Raises RefusedError if the directory has
+    the key of another cluster.
     """
     servers_keys = _parse(servers_text, pki)
     if servers_keys is None:
-        return ""
+        return
     file = directory.secrets_file
     own_text = directory.files.read(file)
     own_keys = _parse(own_text or "", pki)
     if own_keys is not None and own_keys.cluster_key != servers_keys.cluster_key:
         raise directory.other_key_error()
-    directory.ignore_keys()
+    directory.ignore_keys(say)
     directory.record_fingerprints(fingerprints_of_secrets(servers_text))
-    notice = ""
     if own_text is not None and own_keys is None:
         old_file = directory.unused_name(file)
         directory.files.write(old_file, own_text, 0o600)
-        notice = f"{file} could not be read: it is kept as {old_file}, and fetched from a server"
+        say(f"{file} could not be read: it is kept as {old_file}, and fetched from a server")
     if own_keys is None or own_keys.serial < servers_keys.serial:
         directory.files.write(file, servers_text, 0o600)
-    return notice
 
 
 def save_before_reset(
@@ -130,12 +128,12 @@ def save_before_reset(
     that is listed as a worker may have the key, because roles can be edited, but nothing that it
     sends is stored.
     """
-    notices = []
+    notices: list[str] = []
     texts = {}
     for machine in machines:
         texts[machine] = shell.run(machine.ssh, READ_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
         if machine.role == "server":
-            notices.append(_renew_secrets(directory, texts[machine], pki))
+            _renew_secrets(directory, texts[machine], pki, notices.append)
     saved = read(directory, pki)
     for machine, text in texts.items():
         if text and (saved is None or not _is_copy(saved, text, directory)):
@@ -145,7 +143,7 @@ def save_before_reset(
                 f"saved in {directory.secrets_file}: put an intact copy there, with mode 600. This "
                 f"shows what {machine.name} has:" + own_line(copy)
             )
-    return [notice for notice in notices if notice]
+    return notices
 
 
 def _is_copy(saved: ServerSecrets, machines_text: str, directory: ClusterDirectory) -> bool:

@@ -372,7 +372,7 @@ class Pusher:
                 f"The cluster {action} new credentials: {', '.join(credentials.files)}"
             )
             if not is_plan:
-                self.cluster.directory.ignore_keys()
+                self.cluster.directory.ignore_keys(self.cluster.say)
                 restic_credentials.store(credentials, rollout.cluster, self.cluster.shell, server)
         return are_new
 

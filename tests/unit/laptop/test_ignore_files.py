@@ -66,7 +66,13 @@ def test_a_file_that_the_user_has_excepted_stays():
 
 def test_the_cluster_directory_is_in_no_build_context_around_it():
     write({"Dockerfile": "", "web.Dockerfile.dockerignore": "", "ops/all/demo/secrets.json": ""})
-    ClusterDirectory(Path("ops/all/demo"), LocalFiles()).ignore_keys()
+    said: list[str] = []
+    for _ in range(2):
+        ClusterDirectory(Path("ops/all/demo"), LocalFiles()).ignore_keys(said.append)
+    assert said == [
+        "Added the files with the cluster's keys to ops/all/demo/.gitignore and "
+        "ops/all/.dockerignore and .dockerignore and web.Dockerfile.dockerignore."
+    ]
     found = Path().rglob("*.dockerignore")
     assert {str(each): each.read_text().split()[-1] for each in found} == {
         ".dockerignore": "ops/all/demo",

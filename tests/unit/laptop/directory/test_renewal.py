@@ -23,6 +23,7 @@ FILE, KEPT = Path("demo/secrets.json"), Path("demo/secrets.json.1")
 
 def directory_with(text: str | None) -> ClusterDirectory:
     directory = ClusterDirectory(Path("demo"), FakeFiles({}))
+    directory.ignore_keys(lambda _notice: None)  # as `bootstrap` has
     if text is not None:
         directory.files.write(FILE, text, 0o600)
     return directory
