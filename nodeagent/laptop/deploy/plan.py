@@ -72,7 +72,16 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     services = [changes[name] for name in order]
     left_over = [each for each in planner.left_over if each.name not in releasing]
     warnings = [*_warn_of_services(services, seen), *objects.notes]
-    return Plan(stack, seen, volumes, objects, services, left_over, holders, warnings)
+    return Plan(
+        stack=stack,
+        seen=seen,
+        volumes=volumes,
+        objects=objects,
+        services=services,
+        left_over=left_over,
+        port_holders=holders,
+        warnings=warnings,
+    )
 
 
 def volume_refusals(stack: StackSpecs, volumes: VolumePlan) -> list[Refusal]:

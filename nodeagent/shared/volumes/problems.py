@@ -131,7 +131,13 @@ def _describe_conflict(
     other_service = other.service.name if isinstance(other, ServiceWriter) else ""
     fix = _stop_one_writer(conflict)
     return DataProblem(
-        "two-writers", writer.service.name, volumes, message, fix, tuple(notes), other_service
+        "two-writers",
+        writer.service.name,
+        volumes,
+        message,
+        fix=fix,
+        notes=tuple(notes),
+        other_service=other_service,
     )
 
 
@@ -212,7 +218,7 @@ def _without_node(
     if "lost" not in statuses:
         notes = [f"if {location.node} is destroyed, restore its last backup: {restore}"]
         notes = notes if restore else []
-        return DataProblem("down", service.name, volumes, f"{message} down", (), tuple(notes))
+        return DataProblem("down", service.name, volumes, f"{message} down", notes=tuple(notes))
     message += " lost"
     if wrong and targets:
         message += f", and runs on another copy on {targets[0]}"
@@ -246,8 +252,9 @@ def _loss(
     """Return a problem with its two ways out; `restore` is "" if there is no backup."""
     note = f"to continue without that data: {empty}"
     if not restore:
-        return DataProblem(kind, service, volumes, message, (), ("it has no backup", note))
-    return DataProblem(kind, service, volumes, message, (restarts(restore, place=LAPTOP),), (note,))
+        return DataProblem(kind, service, volumes, message, notes=("it has no backup", note))
+    fix = (restarts(restore, place=LAPTOP),)
+    return DataProblem(kind, service, volumes, message, fix=fix, notes=(note,))
 
 
 # -- Other copies
@@ -279,7 +286,7 @@ def _on_wrong_copy(
         message += f"its data is on {live}"
         notes.append(_how_to_keep_copy(locations, service, volumes, stray_node))
     if home is None:
-        return DataProblem("wrong-copy", name, volumes, message, (), tuple(notes))
+        return DataProblem("wrong-copy", name, volumes, message, notes=tuple(notes))
     if home.state == "down":
         target = stray_node.name if stray_node else "NODE"
         restore = shell_command("nodeagent", "restore", directory, name, "--node", target)
@@ -290,7 +297,7 @@ def _on_wrong_copy(
     if jobs.is_left_alone(locations.swarm, service):
         commands = []
     fix = tuple(restarts(each, place=A_SERVER, updates_service=True) for each in commands)
-    return DataProblem("wrong-copy", name, volumes, message, fix, tuple(notes))
+    return DataProblem("wrong-copy", name, volumes, message, fix=fix, notes=tuple(notes))
 
 
 def _how_to_keep_copy(
@@ -321,7 +328,7 @@ def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | Non
         f"if it is on {node.name}: {label_command('add', volumes, node)}"
         for node in nodes[: pins.MAX_CHOICES]
     ]
-    return DataProblem("ambiguous", service.name, volumes, message, (), tuple(notes))
+    return DataProblem("ambiguous", service.name, volumes, message, notes=tuple(notes))
 
 
 def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
