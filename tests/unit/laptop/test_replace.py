@@ -243,10 +243,6 @@ def test_a_node_that_only_the_swarm_has_is_removed_once_it_is_down(laptop: Lapto
     assert not laptop["elm"].is_member
 
 
-@pytest.mark.parametrize(("host", "verb"), [(None, "create"), ("ssh://root@lost", "update")])
-def test_a_docker_context_that_exists_is_updated(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], host: str | None, verb: str
-) -> None:
-    monkeypatch.setattr(CONTEXT_HOST, lambda _name: host)
+def test_a_new_cluster_is_used_without_a_docker_context(capsys: pytest.CaptureFixture[str]) -> None:
     print_next_steps(Laptop().directory, print)
-    assert f"  docker context {verb} demo --docker host=ssh://root@alder" in capsys.readouterr().out
+    assert capsys.readouterr().out.endswith(" nodeagent deploy demo STACK_FILE\n")
