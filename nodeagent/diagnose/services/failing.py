@@ -739,5 +739,6 @@ def _listed(failure: ServiceFailure, service: SwarmService) -> ListedFailure:
         reason=FailureReason(kind=why.kind, nodes=nodes, waits_for=why.waits_for),
         severity=failure.severity,
         is_transient=failure.is_transient,
-        is_mended_by_rollback=why.fix == (rollback_command(service.name),),
+        # Only a server can tell which kind of rollback is right for a stack: see releases.py.
+        is_mended_by_rollback=not service.stack and why.fix == (rollback_command(service.name),),
     )

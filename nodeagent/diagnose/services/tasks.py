@@ -327,6 +327,7 @@ def _explain(
         return []
     from nodeagent.agent.features.service_failures import publish
     from nodeagent.diagnose.services.failing import explain_services
+    from nodeagent.diagnose.services.releases import with_stack_rollbacks
 
     state = context.cached(read_snapshot)
     texts: dict[str, str] = {}
@@ -342,9 +343,9 @@ def _explain(
     failures = explain_services(state, names)
     failing = {failure.service for failure in failures if failure.severity != "info"}
     logs = _task_logs(context, state, [each for each in suspects if each.name in failing])
-    if not logs:
-        return failures
-    return explain_services(replace(state, log_lines=logs), names)
+    if logs:
+        failures = explain_services(replace(state, log_lines=logs), names)
+    return list(with_stack_rollbacks(context, suspects, failures))
 
 
 def _explain_listed(context: Context, record: FailureRecord) -> list[ServiceFailure]:

@@ -35,18 +35,22 @@ from nodeagent.machine.swarm.services import (
 )
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds
-from nodeagent.shared.records.release_records import RELEASE_LABEL, release_text
+from nodeagent.shared.records.release_records import (
+    RELEASE_LABEL,
+    RESULT_LABEL,
+    RESULT_UP,
+    release_text,
+)
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.service_state import Ages, has_succeeded, state_of
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 
 KEPT_RELEASES = 5
-RESULT_LABEL = "nodeagent.release-result"
 #: JSON: the numbers of replicas that later deployments have set, since that alone is no release.
 REPLICAS_LABEL = "nodeagent.release-replicas"
 #: The services other than jobs that have run once and ended, separated by commas.
 FINISHED_LABEL = "nodeagent.release-finished"
-UNFINISHED, FAILED, UP = "unfinished", "failed", "up"
+UNFINISHED, FAILED, UP = "unfinished", "failed", RESULT_UP
 MAX_BYTES = 500 * 1024 - 1  # of a config in Docker 20.10
 _OUR_LABELS = (PARTNERS_LABEL, LOGIN_LABEL, VOLUMES_LABEL, JOB_RESULT_LABEL)
 _MAX_PREFIX = 40  # of the stack's name, in a config's name of at most 64 characters

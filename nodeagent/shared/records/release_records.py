@@ -1,4 +1,4 @@
-"""What the agents need to know of the releases that laptop/deploy/releases.py stores."""
+"""What the nodes need to know of the releases that laptop/deploy/releases.py stores."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 
 RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
+RESULT_LABEL = "nodeagent.release-result"
+RESULT_UP = "up"  # of a release whose services have all been up
 
 
 @frozen_dataclass
 class _Services:
     services: Mapping[str, JsonObject]  # by the full name
+    rollback_to: int = 0
 
 
 def release_text(data: str) -> str:
@@ -30,3 +33,9 @@ def listed_services(data: str) -> set[str]:
     """Return the names of the services in the `Data` of a release's config."""
     content = json_records.parse(_Services, release_text(data))
     return set(content.services) if content else set()
+
+
+def is_rollback(data: str) -> bool:
+    """Whether `rollback` has stored the release with this `Data`."""
+    content = json_records.parse(_Services, release_text(data))
+    return bool(content and content.rollback_to)
