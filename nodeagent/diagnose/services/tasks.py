@@ -1,7 +1,7 @@
 """The checks `use.tasks` and `use.replaced`: whether services run as their specs require.
 
 A manager reads the Swarm, and any other node reads the servers' record in Consul.
-docs/service-failures.md describes both. failing.py is imported only if a service has to be
+docs/service-checks.md describes both. failing.py is imported only if a service has to be
 explained.
 """
 

@@ -15,7 +15,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 
-MANUAL = Path(__file__).parents[3] / "docs/restore.md"
+MANUAL = Path(__file__).parents[3] / "docs/recover-by-hand.md"
 
 
 def split_findings(machine: Machine) -> list[dict[str, Any]]:
@@ -61,8 +61,8 @@ def test_the_manual_continues_from_the_copied_disk_of_the_only_server(owner: Own
 
     refusal = " ".join(owner.laptop.type(f"{RECOVER} --yes").split())
     assert "has the Swarm's log, in /var/lib/docker/nodeagent-aside/1/swarm" in refusal
-    section = MANUAL.read_text("utf-8").partition("### Continue from a copied disk")[2]
-    for command in re.findall(r"^ +sudo (.*)", section.partition("###")[0], re.MULTILINE):
+    section = MANUAL.read_text("utf-8").partition("## Continue from a copied disk")[2]
+    for command in re.findall(r"^ +sudo (.*)", section.partition("\n## ")[0], re.MULTILINE):
         server.sh(command, timeout_s=120)
     assert "nodeagent-aside" not in owner.recover()
     wait_rows(owner)

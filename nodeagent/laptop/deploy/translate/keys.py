@@ -107,7 +107,9 @@ _SERVICE = {
         "and any other option are refused. All but `label` need Docker 25"
     ),
     "shm_size": _translated("as a tmpfs at `/dev/shm`"),
-    "tmpfs": _translated("with `size`, `mode`, `ro` and `exec`; `uid` and `gid` are refused"),
+    "tmpfs": _translated(
+        "with `size`, `mode`, `ro` and `exec`, which needs Docker 27; `uid` and `gid` are refused"
+    ),
     "attach": _ignored("it only selects the logs that Compose prints"),
     "build": _ignored("the nodes pull `image`, which the service must have"),
     "develop": _ignored("only `docker compose watch` uses it"),
@@ -198,9 +200,10 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     "services.*.deploy.update_config": _UPDATE,
     "services.*.env_file.*": _each("path format required"),
     "services.*.extends": _each("service file"),
-    "services.*.healthcheck": _each(
-        "test disable interval timeout retries start_period start_interval"
-    ),
+    "services.*.healthcheck": {
+        **_each("test disable interval timeout retries start_period"),
+        "start_interval": _translated("it needs Docker 25"),
+    },
     "services.*.logging": _each("driver options"),
     "services.*.networks.*": {
         **_each("aliases driver_opts"),
@@ -232,12 +235,17 @@ KEYS: Mapping[str, Mapping[str, Rule]] = {
     },
     "services.*.volumes.*.bind": {
         "propagation": _translated(),
-        "recursive": _translated("`enabled` and `disabled`; the others are refused"),
+        "recursive": _translated(
+            "`enabled`, and with Docker 25 `disabled`; the others are refused"
+        ),
         "create_host_path": _translated("with `false`, a path that no node has is refused"),
         "selinux": _ignored("the nodes' Engines do not use SELinux labels by default"),
     },
     "services.*.volumes.*.tmpfs": _each("size mode"),
-    "services.*.volumes.*.volume": _each("nocopy subpath labels"),
+    "services.*.volumes.*.volume": {
+        **_each("nocopy labels"),
+        "subpath": _translated("it needs Docker 26.1"),
+    },
     "networks.*": {
         **_each("name external ipam attachable labels"),
         "internal": _translated("a service that has only internal networks cannot publish ports"),
