@@ -25,6 +25,8 @@ the times on your machines will differ. A network delay applies only between the
 computer that runs the commands. Each cell shows the median, with the lowest and highest values in \
 brackets. `make bench` generates this page, and [a JSON file with every value](bench.json).
 
+Memory is given as RSS, or as Pss, which is lower because it divides shared pages among processes.
+
 ```console
 sudo make bench                                # everything, in about 50 minutes
 sudo make bench PARTS=daily                    # one part; others: waits, memory, rest, thousand
