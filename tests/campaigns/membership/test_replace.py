@@ -13,7 +13,7 @@ import pytest
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.clusters.handmade_swarm import Handmade, handmade, name_consul
-from tests.lab.rig import images
+from tests.lab.rig import images, pages
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
@@ -45,8 +45,9 @@ def made(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Handmad
         made.wait_engines()
         name_consul(made)
         (home / "first.txt").write_text("".join(lines))
-        said = made.laptop.must("nodeagent bootstrap demo first.txt --open")
-        made.laptop.must(f"{said.splitlines()[-2]} && {CONTEXT}")
+        made.laptop.must("nodeagent bootstrap demo first.txt --open")
+        create = pages.printed("manage.md", "context create", {"192.0.2.11": ADDRESSES["alder"]})
+        made.laptop.must(f"{create.strip()} && {CONTEXT}")
         yield made
 
 

@@ -10,7 +10,7 @@ from tests.journeys.laptop.conftest import ADDRESSES, DATA_ROOT, OWNERS_SETTINGS
 from tests.journeys.readme.conftest import UNINSTALL
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig import images
+from tests.lab.rig import images, pages
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins.reader import Reader
@@ -50,7 +50,7 @@ def test_bootstrap_makes_a_cluster_from_an_inventory(owner: Owner) -> None:
     assert owner["birch"].sh(info) == f"[baked=yes] {DATA_ROOT} journald"
     assert owner.read("cluster.yaml").startswith(OWNERS_SETTINGS)
 
-    context = owner.bootstrap.splitlines()[-2]
+    context = pages.printed("manage.md", "docker context create").strip()
     listed = owner.laptop.must(f"{context} && docker -c demo node ls --format {{{{.Hostname}}}}")
     assert listed.split()[-4:-2] == ["alder", "birch"]
     in_git = owner.laptop.must("cd demo && git init -q && git add . && git ls-files")
