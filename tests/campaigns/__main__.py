@@ -40,9 +40,9 @@ LONGEST = {
     "manual_and_build": ("test_production", "test_quick_start", "test_readme"),
     "membership": ("test_members", "test_disposable_workers"),
     "networks": ("test_encryption", "test_ports", "test_services"),
-    "restore": ("test_from_user_data", "test_earlier_release", "test_running_cluster"),
+    "restore": ("test_from_user_data", "test_running_cluster"),
     "updates": ("test_updates",),
-    "upgrades": ("test_upgrade",),
+    "upgrades": ("test_upgrade", "test_encrypted_cluster"),
 }
 #: The unit tests that are marked `full` belong to these campaigns.
 UNIT_TESTS = {

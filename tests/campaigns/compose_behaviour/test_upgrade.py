@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.campaigns.restore.test_earlier_release import upgrade_laptop
 from tests.lab.clusters import cluster
 from tests.lab.rig import releases
 from tests.lab.scenarios import shop, volumes
@@ -53,7 +52,7 @@ def add_rows(owner, stack):
 @pytest.fixture(scope="module")
 def owner(lab, tmp_path_factory):
     home = tmp_path_factory.mktemp("laptop")
-    with volumes.owner(lab, home, releases.of(releases.EIGHTH)) as made:
+    with volumes.owner(lab, home, releases.of(releases.LAST)) as made:
         made.rent({"server1": 11, "worker1": 21})
         made.laptop.must("nodeagent bootstrap demo machines.txt --open")
         cluster.on_all(list(made.machines.values()), "mkdir /srv/pg")
@@ -71,7 +70,7 @@ def digests(owner):
 def test_the_upgrade_restarts_no_database(owner, digests):
     machines = list(owner.machines.values())
     containers = cluster.on_all(machines, "docker ps --quiet")
-    upgrade_laptop(owner)
+    owner.upgrade_laptop()
     owner.laptop.must("nodeagent push demo --upgrade")
     assert cluster.on_all(machines, "docker ps --quiet") == containers
     assert {stack: query(owner, stack, DIGEST) for stack in MOUNTS} == digests

@@ -61,7 +61,7 @@ class Planned:
 
     @property
     def earlier_laptop(self) -> Laptop:
-        """The same laptop with release 0.5.0 and Docker's client."""
+        """The same laptop with the last release and Docker's client."""
         return replace(self.laptop, typed_before="PATH=$PWD/earlier:$PATH\n")
 
     def write(self, stack: str, services: Mapping[str, Json], top: str = "") -> None:
@@ -172,7 +172,7 @@ def started(lab: Lab, home: Path, flavour: str) -> Iterator[Planned]:
     with volumes.owner(lab, home) as owner:
         for name in ("earlier", "docker", "registry"):
             (home / name).mkdir()
-        (home / "earlier/nodeagent").symlink_to(releases.of(releases.SEVENTH))
+        (home / "earlier/nodeagent").symlink_to(releases.of(releases.LAST))
         docker_client.install(home / "earlier")
         docker_client.hide(home / "bin")
         settings = {"consul": cluster.cluster_file(lab)["consul"]}

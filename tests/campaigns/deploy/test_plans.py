@@ -8,7 +8,6 @@ import re
 from tests.campaigns.deploy.planned import (
     OTHER_ACCOUNT,
     PRIVATE_IMAGE,
-    changes,
     restarting,
     service,
 )
@@ -78,23 +77,21 @@ def write_many_keys(site, stack, number):
     site.write(stack, services, TOP.replace("SUBNET", str(number)))
 
 
-def test_a_stack_of_0_5_0_restarts_only_where_an_ignored_key_has_its_effect(site):
+def deploy_with_docker(site, stack):
+    docker = "docker -H ssh://root@192.0.2.11"
+    site.earlier_laptop.must(f"{docker} stack deploy --with-registry-auth -c {stack}.yaml {stack}")
+
+
+def test_a_stack_of_the_last_release_is_deployed_again_without_a_restart(site):
     write_many_keys(site, "old", 77)
     site.earlier_laptop.must(site.command("old"))
-    plan = site.deploy("old")
-    assert restarting(plan) == set(NOW_APPLIED)
-    updated = {key for key in KEPT if plan[key]["action"] == "update"}
-    assert {key: changes(plan[key]) for key in updated} == {
-        "private": ["registry login"],
-        "data": ["max_replicas_per_node", "deploy.labels nodeagent.writes-with"],
-    }
+    assert restarting(site.deploy("old")) == set()
     site.assert_unchanged("old")
 
 
 def test_a_stack_of_dockers_client_restarts_as_planned_and_stays_an_ordinary_stack(site):
     write_many_keys(site, "client", 78)
-    docker = "docker -H ssh://root@192.0.2.11"
-    site.earlier_laptop.must(f"{docker} stack deploy --with-registry-auth -c client.yaml client")
+    deploy_with_docker(site, "client")
     site.wait_running("client")
     for key, option in {
         "plain": "--env-add BY=hand",
@@ -213,7 +210,8 @@ def test_edits_that_the_swarm_judges_together(site):
 def test_a_login_of_dockers_client_and_then_a_new_placement(site):
     """Nobody can tell whether that login was the same."""
     site.write("same", {"web": service(PRIVATE)})
-    site.earlier_laptop.must(site.command("same"))
+    deploy_with_docker(site, "same")
+    site.wait_running("same")
     assert restarting(site.deploy("same")) == set()
     site.write("same", {"web": service(PRIVATE, ON_LINUX)})
     site.deploy("same")
@@ -292,7 +290,7 @@ def test_a_looping_migration_becomes_a_job_and_a_failed_one_leaves_the_old_relea
 
     web, migrate = write("one", "true")
     site.write("shop", {"web": web | {"depends_on": ["migrate"]}, "migrate": migrate})
-    site.earlier_laptop.type(f"{site.command('shop')} --timeout 5")
+    deploy_with_docker(site, "shop")
     runs = "docker service ps -q shop_migrate"
     wait_until(lambda: len(site.server.sh(runs).split()) > 2, 120, "the migration to loop")
     write("one", "true")

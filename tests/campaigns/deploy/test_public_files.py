@@ -1,4 +1,4 @@
-"""Translates public and generated Compose files, with Docker's client and 0.5.0 as references.
+"""Translates public and generated Compose files, with Docker's client as the reference.
 
 The public files are not in this repository. PUBLIC_STACKS lists checkouts, separated by colons,
 such as docker/awesome-compose, ethibox/awesome-stacks and Haxxnet/Compose-Examples. With -s, the
@@ -11,8 +11,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -23,10 +21,9 @@ from nodeagent.laptop.deploy.read.files import read_project
 from nodeagent.laptop.deploy.translate.fixes import override_file
 from nodeagent.laptop.deploy.translate.stack import examine, translate
 from nodeagent.shared.volumes.mounts import SharedStorage
-from tests.lab.rig import conda, releases
+from tests.lab.rig import conda
 from tests.lab.scenarios import stack_specs
 from tests.lab.scenarios.compose_files import public_checkouts, public_files
-from tests.lab.standins import docker_client
 from tests.lab.standins.recording_engine import ClientRefuses, created_by
 
 STACK = "app"
@@ -44,25 +41,6 @@ CAUSES = {
     "a writable directory of settings": "if its files are only read",
     "a home directory": r"~/\S+ is a path on this computer",
 }
-#: Writes what 0.5.0 passes to Docker's client for each file that it accepts.
-COPIES_OF_0_5_0 = """
-import json, pathlib, sys
-from nodeagent.core.errors import NodeagentError
-from nodeagent.laptop.deploy.stack import read_stack
-from nodeagent.laptop.deploy.stack_files import StackFiles
-from nodeagent.machine.docker.cli import DockerCli
-for file, variables, directory in json.load(sys.stdin):
-    try:
-        files = read_stack(StackFiles([pathlib.Path(file)], variables), "app", DockerCli()).files
-    except NodeagentError:
-        continue
-    copies, directory = files.copies(), pathlib.Path(directory)
-    directory.mkdir()
-    (directory / "stack.yaml").write_text(copies.stack_files[0])
-    (directory / "variables.json").write_text(json.dumps(copies.variables))
-    for name, content in copies.other_files.items():
-        (directory / name).write_bytes(content)
-"""
 
 each_checkout = pytest.mark.parametrize("checkout", public_checkouts(), ids=lambda path: path.name)
 
@@ -162,37 +140,6 @@ def test_the_specs_are_those_that_dockers_client_sends(checkout, monkeypatch):
             assert found == [], file
             compared += 1
     print(checkout.name, f"{compared} files have the same specs")
-    assert compared
-
-
-@each_checkout
-def test_what_0_5_0_deployed_has_the_same_specs_or_a_known_cause_of_refusal(checkout, tmp_path):
-    docker_client.install(tmp_path)
-    files = public_files(checkout)
-    cases = [(file, variables_for(file), tmp_path / str(n)) for n, file in enumerate(files)]
-    archive = subprocess.check_output(["git", "archive", releases.SEVENTH, "nodeagent"])
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    subprocess.run(
-        [sys.executable, "-c", COPIES_OF_0_5_0],
-        input=json.dumps(cases, default=str).encode(),
-        env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},
-        cwd=tmp_path,
-        check=True,
-    )
-    compared = 0
-    for file, variables, copies in cases:
-        if not copies.exists():
-            continue
-        passed = json.loads((copies / "variables.json").read_text())
-        sent = created_by(tmp_path / "docker", STACK, [copies / "stack.yaml"], passed)
-        project = read([file], variables)
-        problems = examine(project)[1].problems
-        if causes := {cause_of(each) for each in problems}:
-            print(file, "is now refused for", ", ".join(causes))
-            continue
-        assert stack_specs.differences(project, sent) == [], file
-        compared += 1
-    print(checkout.name, f"{compared} files of 0.5.0 have the same specs")
     assert compared
 
 

@@ -4,7 +4,7 @@ Three variables of the environment change what is played:
 
     SEEDS=0-59          random sequences, in place of those that have failed once
     SEQUENCES='A;B'     these sequences (sequences.py)
-    RELEASE=3b6f6132    the machines get the release of this commit
+    RELEASE=58a5364f    the machines get the release of this commit
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import pytest
 from tests.lab.clusters import cluster
 from tests.lab.observers import traffic
 from tests.lab.rig import images, releases
-from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import drain_sequences, service_changes
 from tests.lab.scenarios.service_changes import Owner, Swarm
@@ -178,25 +178,3 @@ def test_a_bad_update_between_two_replicas_of_a_move_stops_the_drain(
         web.bad()
         assert "its deployment has not ended" in draining.result().stdout
     assert swarm.wait_settled(web.name).healthy == 2
-
-
-def test_a_task_that_an_earlier_release_has_moved_gets_its_new_port(lab: Lab) -> None:
-    """By the upgrade; and by the changelog's advice, for where the upgrade cannot tell."""
-    with (
-        server_and_worker(lab, releases.of(releases.THIRD), 2) as (server, worker),
-        service_changes.watching(server) as swarm,
-    ):
-        healed, forced = deploy_on_worker(swarm, "healed", "forced")
-        drain_and_back(server, worker)
-        for each in (healed, forced):
-            each.ports()
-            assert swarm.wait_settled(each.name).ports == [8001]
-        server.sh(f"docker service update --detach --force {forced.name}")
-        assert swarm.wait_settled(forced.name).ports == [8002]
-
-        releases.install(lab, server, cluster.release())
-
-        def has_new_port() -> bool | Waiting:
-            return healed.service.ports == [8002] or Waiting(healed.service.describe())
-
-        wait_until(has_new_port, 120, "its task to have the new port alone")

@@ -1,6 +1,6 @@
 """A node on a systemd before 252, as Ubuntu 22.04 has: its units run, and its names resolve.
 
-The tests share one server and run in order. It begins with the last release.
+The tests share one server and run in order.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers import diagnosis, names
-from tests.lab.observers.units import engine_pid
-from tests.lab.rig import images, releases
+from tests.lab.rig import images
 from tests.lab.rig.host import run, wait_until
 from tests.lab.rig.lab import GATEWAY, Lab, Machine
 
@@ -42,8 +41,7 @@ def install_old_systemd(machine: Machine) -> None:
 @pytest.fixture(scope="module")
 def node(lab: Lab) -> Iterator[Machine]:
     lab.dns(a={names.OUTSIDE: [names.OUTSIDE_ADDRESS]})
-    agent = releases.source(lab, releases.of(releases.FOURTH))
-    file = cluster.cluster_file(lab, servers=1, join=[names.SERVER], agent=agent)
+    file = cluster.cluster_file(lab, servers=1, join=[names.SERVER])
     [machine] = cluster.make(lab, file, SERVER, flavour="bookworm")
     install_old_systemd(machine)
     try:
@@ -69,13 +67,9 @@ def follow(machine: Machine, check: str, *words: str) -> None:
         machine.sh(command, timeout_s=60)
 
 
-def test_an_upgrade_makes_names_resolve_and_restarts_no_daemon(lab: Lab, node: Machine) -> None:
-    """The fault needs Linux 6.0.16 or newer, which keeps a connected socket to its interface."""
-    assert not resolves_at_once(node)
-    daemons = (engine_pid(node), cluster.consul_pid(node))
-    releases.install(lab, node, cluster.release())
+def test_names_resolve(node: Machine) -> None:
+    """This needs a route, since Linux 6.0.16 and newer keep a connected socket to its interface."""
     assert resolves_at_once(node)
-    assert (engine_pid(node), cluster.consul_pid(node)) == daemons
     names.start_containers(node)
     names.assert_all_resolve(node)
 
@@ -117,8 +111,3 @@ def test_a_node_whose_names_do_not_resolve_is_not_ready_until_the_advice_is_foll
     node.sh(fix.replace("sudoedit", "sed -i '1i nameserver 127.0.0.53'"))
     cluster.wait_ready([node])
     assert resolves_at_once(node)
-
-
-def test_the_node_can_go_back_to_the_last_release(lab: Lab, node: Machine) -> None:
-    releases.install(lab, node, releases.of(releases.FOURTH))
-    assert resolves_at_once(node), "the route stays until the unit is restarted"

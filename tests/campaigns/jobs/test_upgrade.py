@@ -9,7 +9,6 @@ import pytest
 
 from tests.campaigns.jobs import counting
 from tests.campaigns.jobs.counting import counter
-from tests.campaigns.restore.test_earlier_release import upgrade_laptop
 from tests.lab.clusters import cluster
 from tests.lab.rig import releases
 from tests.lab.scenarios import volumes
@@ -43,7 +42,7 @@ def definitions(owner):
 @pytest.fixture(scope="module")
 def owner(lab, tmp_path_factory):
     home = tmp_path_factory.mktemp("laptop")
-    with volumes.owner(lab, home, releases.of(releases.EIGHTH)) as made:
+    with volumes.owner(lab, home, releases.of(releases.LAST)) as made:
         counting.rent(made, {"server1": 11, "worker1": 21})
         made.laptop.must("nodeagent bootstrap demo machines.txt --open")
         for release in RELEASES[:-1]:
@@ -65,7 +64,7 @@ def clients_definitions(owner):
 
 @pytest.mark.usefixtures("clients_definitions")
 def test_an_election_right_after_the_upgrade_runs_neither_job(owner):
-    upgrade_laptop(owner)
+    owner.upgrade_laptop()
     owner.laptop.must("nodeagent push demo --upgrade")
     counting.elect(owner)
     assert_counts(owner, RELEASES)

@@ -267,11 +267,10 @@ def test_a_swarm_that_the_last_release_adopted_is_upgraded_and_given_back(
     swarm, containers, files = swarm_of(manager), pair.containers(), pair.files()
     pair.laptop.environment = {"PYTHONPATH": ""}  # or the old file could run this tree's code
     program.unlink()
-    shutil.copy(releases.of(releases.THIRD), program)
+    shutil.copy(releases.of(releases.LAST), program)
     pair.laptop.must(command("", manager))
 
     shutil.copy(cluster.release(), program)
-    pair.laptop.must(command("", manager))  # which completes the directory
     said = pair.laptop.must("nodeagent push demo --upgrade")
     assert said.count(" -> ") == 1, "only the release changes, on both alike"
     assert "2 nodes are changed" in said

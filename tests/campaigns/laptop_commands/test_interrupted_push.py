@@ -20,7 +20,6 @@ from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine
 
 pytestmark = pytest.mark.in_order
-UNENCRYPTED = "network:\n  encryption: off\n"
 
 
 @pytest.fixture(scope="module")
@@ -112,27 +111,19 @@ def test_an_option_for_all_loses_no_request_although_the_push_is_killed(
 
 
 def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> None:
-    version = owner.laptop.must("nodeagent version")
-    old_release = releases.of(releases.THIRD)
-    # That release knows none of these settings.
-    (owner.laptop.home / "demo/nodes/birch.yaml").unlink()
-    owner.edit("cluster.yaml", "ports:\n  cluster: closed\n", "")
-    owner.edit("cluster.yaml", UNENCRYPTED, "")
-    for machine in owner.nodes:
-        machine.sh(f"sed -i 's,auto:public,192.0.2.0/24,' {paths.SPEC}")
+    old_release = releases.of(releases.LAST)
     owner.laptop.must(f"{PUSH} --program {old_release}")
     assert daemon_json(owner["birch"])["data-root"] == DATA_ROOT
-    assert {releases.version_on(each) for each in owner.nodes} == {releases.THIRD_VERSION}
+    releases.assert_runs(old_release, owner.nodes)
     owner.laptop.must("nodeagent drain demo birch && nodeagent drain demo --back birch")
     owner.laptop.must("nodeagent backup demo --now && nodeagent backup demo --download .")
     owner.laptop.must("nodeagent backup *.backup --secrets demo/secrets.json")
     owner.laptop.must("nodeagent changes demo")
 
     engines = [engine_pid(machine) for machine in owner.nodes]
-    settings = f"{UNENCRYPTED}ports:\n  cluster: closed\nupdates: {{window: never}}\n"
-    owner.edit("cluster.yaml", "backups:", f"{settings}backups:")
+    owner.edit("cluster.yaml", "backups:", "updates: {window: never}\nbackups:")
     owner.laptop.must(f"{PUSH} --upgrade")
-    assert {releases.version_on(each) for each in owner.nodes} == {version.split()[1]}
+    releases.assert_runs(cluster.release(), owner.nodes)
     assert [engine_pid(machine) for machine in owner.nodes] == engines
     assert "birch" in owner.laptop.must("nodeagent update demo")
 

@@ -1,7 +1,6 @@
 """Ordinary accidents with `push` on a server and a worker; each refusal is followed to the letter.
 
-The nodes begin with a release that knows no serial, no lock and no local data, and are upgraded
-half way. The steps run in their order.
+The nodes begin with the last release, and are upgraded half way. The steps run in their order.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     key = make_laptop(home)
     (home / "bin/nodeagent").symlink_to(Path(sys.executable).with_name("nodeagent"))
     (home / "list").write_text("".join(f"{name} {LOGINS[name]} {NODES[name]}\n" for name in NODES))
-    old = releases.source(lab, releases.of(releases.FOURTH))
+    old = releases.source(lab, releases.of(releases.LAST))
     file = cluster.cluster_file(lab, servers=1, join=cluster.servers_of(NODES), agent=old)
     machines = cluster.make(lab, file, NODES)
     for machine in machines:

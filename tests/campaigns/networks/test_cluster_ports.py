@@ -254,7 +254,7 @@ def test_bootstrap_is_timed_with_closed_and_open_ports(
     """Each has to succeed, and no time is judged. 0.6.0 refuses without --open."""
     ways = {
         "closed": (cluster.release(), ""),
-        "0.6.0": (releases.of(releases.EIGHTH), "--open"),
+        "0.6.0": (releases.of(releases.LAST), "--open"),
         "open": (cluster.release(), "--open"),
     }
     clock_s: dict[str, list[float]] = {name: [] for name in ways}

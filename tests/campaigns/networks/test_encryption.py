@@ -113,7 +113,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         made = Site(lab, laptop, *machines)
         for machine in machines[:2]:
             machine.boot()
-        laptop.must(f"python3 {releases.of(releases.FOURTH)} bootstrap demo machines.txt --open")
+        laptop.must(f"python3 {releases.of(releases.LAST)} bootstrap demo machines.txt --open")
         cluster.on_all(machines[:2], f"curl -sSf {lab.serve(images.box_archive())} | docker load")
         made.server.sh(
             "docker network create -d overlay inner; "

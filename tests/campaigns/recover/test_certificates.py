@@ -9,12 +9,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from nodeagent.core import paths
 from nodeagent.machine.swarm import raft_wal
 from tests.campaigns.recover.conftest import Owner
 from tests.lab.clusters import cluster
-from tests.lab.rig import releases
-from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups
 
@@ -35,14 +32,6 @@ def days_left(machine: Machine) -> int:
 def days_issued(server: Machine) -> float:
     spec = json.loads(server.sh("docker info --format '{{json .Swarm.Cluster.Spec}}'"))
     return float(spec["CAConfig"]["NodeCertExpiry"] / 86400e9)
-
-
-def wait_long_lived(owner: Owner) -> None:
-    def are_renewed() -> bool | Waiting:
-        days = [days_left(machine) for machine in owner.all]
-        return set(days) == {LONG_DAYS} or Waiting(days)
-
-    wait_until(are_renewed, 180, "all certificates to have the long life")
 
 
 def expire(server: Machine, machines: list[Machine]) -> None:
@@ -92,21 +81,3 @@ def test_a_new_cluster_returns_by_itself(owner: Owner) -> None:
     server.sh("docker swarm update --cert-expiry 2160h; systemctl restart nodeagent")
     cluster.wait_ready([server])
     assert days_issued(server) == 90, "that is the owner's choice"
-
-
-def test_a_cluster_of_the_last_release_is_recovered_and_upgraded(owner: Owner) -> None:
-    owner.use(releases.of(releases.FIFTH))
-    owner.create(3)
-    server = owner["server1"]
-    installed = server.read(str(paths.RELEASE_DIGEST))
-    expire(server, owner.all)
-    backups.wait_said(server, "nodeagent status", "blocked")
-    owner.use(cluster.release())
-    owner.recover()
-    assert (server.read(str(paths.RELEASE_DIGEST)), days_issued(server)) == (installed, 90)
-    owner.laptop.must("nodeagent push demo --upgrade")
-    print("days left:", {machine.name: days_left(machine) for machine in owner.all})
-    assert days_issued(server) == LONG_DAYS
-    server.sh("docker swarm ca --rotate --quiet", timeout_s=120)  # as docs/security.md says
-    wait_long_lived(owner)
-    owner.assert_whole()

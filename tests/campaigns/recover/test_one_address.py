@@ -90,7 +90,7 @@ def test_the_first_finding_brings_everything_back(owner: Owner, servers: int, mo
 
 
 def test_a_swarm_that_an_earlier_release_has_set_aside_is_put_back(owner: Owner) -> None:
-    owner.use(releases.of(releases.EIGHTH))
+    owner.use(releases.of(releases.LAST))
     create(owner, servers=1)
     server, ids = owner["server1"], owner.node_ids()
     move(server)

@@ -22,7 +22,7 @@ from tests.lab.rig.lab import Lab, Machine
 def store_state(server: Machine, worker: Machine) -> str:
     """Have the installed release record a baseline, a backup and a drain; return the backup."""
     wait_healthy(server, 180)
-    server.sh("nodeagent changes --remember", timeout_s=120)  # the spelling that both know
+    server.sh("nodeagent changes --record-baseline", timeout_s=120)
     backup = server.sh("nodeagent backup --now", timeout_s=120)
     server.sh(f"nodeagent drain {worker.name}", timeout_s=120)
     return backup
@@ -62,7 +62,7 @@ def print_costs(release: str, machines: list[Machine]) -> None:
 
 
 def test_an_upgrade_from_the_last_release_and_a_downgrade_restart_no_daemon(lab: Lab) -> None:
-    last = releases.of(releases.THIRD)
+    last = releases.of(releases.LAST)
     with server_and_worker(lab, last, 3) as machines:
         server, worker = machines
         server.sh("echo password | docker secret create db -")

@@ -1,4 +1,4 @@
-"""The maintenance lock on real machines: first with agents of f5d88bf2, then with this release."""
+"""The maintenance lock on real machines: with agents of the last release, and then of this one."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from tests.lab.scenarios import backups
 
 pytestmark = pytest.mark.in_order
 
+DRAIN = "request this node's drain"
+
 
 @pytest.fixture(scope="module")
 def owner(lab, tmp_path_factory):
     with new_owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.use(releases.of(releases.SIXTH))
+        made.use(releases.of(releases.LAST))
         made.create(1)
         made.use(cluster.release())
         yield made
@@ -50,14 +52,13 @@ def test_an_agent_waits_while_a_reboot_has_left_another_node_out(owner: Owner, a
         laptop.must("nodeagent push demo --upgrade")
     assert "keeps the maintenance lock" in laptop.type("nodeagent reboot demo server1 --timeout 1")
     cluster.wait_ready(owner.all)  # the lock has outlasted the reboot of the only server
-    if agents == "current":
-        assert "server1 is out of service for `reboot`" in laptop.must("nodeagent status demo")
+    assert "server1 is out of service for `reboot`" in laptop.must("nodeagent status demo")
     pid = engine_pid(worker)
+    drains_before = worker.sh("journalctl -u nodeagent").count(DRAIN)
     cluster.edit_spec(
         worker, engine={"log": {"max_size": f"{len(agents)}{agents == 'current':d}m"}}
     )
-    awaited = "the maintenance lock" if agents == "current" else "another node to restart"
-    cluster.wait_state(worker, "waiting", awaited)
+    cluster.wait_state(worker, "waiting", "the maintenance lock")
     assert engine_pid(worker) == pid
 
     boot_id = server.read(str(paths.BOOT_ID))
@@ -65,7 +66,7 @@ def test_an_agent_waits_while_a_reboot_has_left_another_node_out(owner: Owner, a
     assert server.read(str(paths.BOOT_ID)) == boot_id
     cluster.wait_ready(owner.all)
     assert engine_pid(worker) != pid
-    was_drained = "request this node's drain" in worker.sh("journalctl -u nodeagent")
-    assert was_drained == (agents == "current")
+    drains = worker.sh("journalctl -u nodeagent").count(DRAIN)
+    assert drains > drains_before
     backups.wait_stack(owner.all, "worker1")
     assert availability(owner, "worker1") == "Active"

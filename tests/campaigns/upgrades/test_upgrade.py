@@ -38,8 +38,8 @@ ADDRESSES = {
 
 @pytest.fixture(scope="module")
 def old() -> Path:
-    """The first release's self-contained file."""
-    return releases.of(releases.FIRST)
+    """The last release's self-contained file."""
+    return releases.of(releases.LAST)
 
 
 def ask(release: Path, directory: Path, *words: str) -> str:
@@ -102,31 +102,24 @@ def rent(made: Handmade, addresses: Mapping[str, str]) -> list[Machine]:
     return list(made.machines.values())
 
 
-def assert_runs(release: Path, machines: list[Machine]) -> None:
-    build = run(sys.executable, "-I", release, "--version").stdout.strip()
-    assert "build" in build
-    assert {machine.sh("nodeagent --version") for machine in machines} == {build}
-
-
 def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
-    lab: Lab, tmp_path: Path
+    lab: Lab, old: Path, tmp_path: Path
 ) -> None:
     """The last release makes the cluster, the directory and the backup; this one does the rest."""
-    last = releases.of(releases.FOURTH)
     with handmade(lab, tmp_path) as made:
         laptop = made.laptop
         laptop.environment = {"PYTHONPATH": ""}  # or the old file could run this tree's code
         machines = rent(made, backups.address_plan("o", 12, servers=3, workers=1))
         server, *_, worker = machines
         name_consul(made)
-        laptop.must(f"python3 {last} bootstrap demo machines.txt --open")
-        assert_runs(last, machines)
+        laptop.must(f"python3 {old} bootstrap demo machines.txt --open")
+        releases.assert_runs(old, machines)
         serve(lab, machines)
         backups.deploy(server, db_on=worker.name)
         backups.wait_stack(machines, db_on=worker.name)
         server.sh("nodeagent consul kv put shop/owner alice")
-        laptop.must(f"python3 {last} backup demo --now")
-        laptop.must(f"python3 {last} backup demo --download saved")
+        laptop.must(f"python3 {old} backup demo --now")
+        laptop.must(f"python3 {old} backup demo --download saved")
         swarm_id, containers = assert_one_swarm(machines), made.containers()
 
         began = time.monotonic()
@@ -135,7 +128,7 @@ def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
         print(f"\nfour nodes in {time.monotonic() - began:.0f} s; {client.summary(began)}")
         assert client.said["failed"] == client.said["turned"] == 0
         assert client.said["asked"] > 100
-        assert_runs(cluster.release(), machines)
+        releases.assert_runs(cluster.release(), machines)
         assert made.containers() == containers
         assert "ports are unfiltered" in laptop.type("nodeagent diagnose demo")
         laptop.must("echo 'ports: {cluster: open}' >>demo/cluster.yaml && nodeagent push demo")
@@ -148,7 +141,7 @@ def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
         laptop.must(
             "nodeagent restore demo --machines machines.txt --open --file saved/*.backup --yes"
         )
-        assert_runs(cluster.release(), machines)
+        releases.assert_runs(cluster.release(), machines)
         backups.wait_members(server, made.machines)
         assert assert_one_swarm(machines) == swarm_id
         backups.wait_stack(machines, db_on=worker.name)
@@ -184,12 +177,12 @@ def test_a_cluster_takes_a_new_release_node_by_node(
 
 
 def test_nodes_go_back_to_the_last_release_and_up_again_while_a_service_fails(
-    lab: Lab, nodes: list[Machine]
+    lab: Lab, nodes: list[Machine], old: Path
 ) -> None:
     """The worker changes first, so it reads the record of failures of the other release."""
     *servers, worker = nodes
     engines = [engine_pid(machine) for machine in nodes]
-    for number, release in enumerate((releases.of(releases.FOURTH), cluster.release())):
+    for number, release in enumerate((old, cluster.release())):
         releases.install(lab, worker, release)
         servers[0].sh(
             f"docker service create -d --name lost{number} --no-resolve-image "
@@ -217,25 +210,3 @@ def test_an_image_with_the_old_releases_state_boots_with_the_new_one(
     assert cluster.digest(cluster.release())[:12] in image.read(str(paths.LAUNCHER))
     assert_one_swarm([*nodes, image])
     assert len(image.sh("ls /opt/nodeagent/lib").split()) == 2, "the previous release stays"
-
-
-def test_consul_leaves_the_system_engine_with_the_next_boot_and_can_go_back(
-    lab: Lab, nodes: list[Machine], old: Path
-) -> None:
-    """Until then nobody restarts it, for it may lead the cluster."""
-    system_engine = ("systemctl", "is-active", paths.SYSTEM_ENGINE_UNIT)
-    for machine in nodes:
-        assert machine.run(*system_engine).stdout == "active\n"
-        machine.reboot()
-        cluster.wait_ready(nodes)
-        assert cluster.consul_pid(machine)
-        assert machine.run(*system_engine, check=False).stdout == "inactive\n"
-    everybody = {*ADDRESSES, "worker-u2"}
-    assert_one_swarm(nodes, everybody)
-    for machine in (nodes[0], nodes[-1]):
-        releases.install(lab, machine, old)
-        assert cluster.consul_pid(machine) == 0
-        assert machine.run(*system_engine).stdout == "active\n"
-        machine.reboot()
-        cluster.wait_ready(nodes)
-    assert_one_swarm(nodes, everybody)

@@ -1,18 +1,16 @@
-"""A cluster of release 0.5.0, with pinned volumes and an unfinished move, is upgraded."""
+"""A cluster of the last release, with pinned volumes and an unfinished move, is upgraded."""
 
 from __future__ import annotations
 
 import json
 
-from tests.campaigns.restore.test_earlier_release import upgrade_laptop
 from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
 from tests.lab.rig import releases
 from tests.lab.rig.host import wait_until
 from tests.lab.scenarios import shop, volumes
-from tests.lab.standins import docker_client
 
-#: Two services of one file share a volume, which release 0.5.0 did not record.
+#: Two services of one file share a volume.
 FILES = f"""\
 name: files
 x-service: &service
@@ -28,8 +26,7 @@ DEPLOY_FILES = "nodeagent deploy demo files.yaml"
 
 
 def test_no_service_restarts_and_no_volume_is_lost(lab, tmp_path):
-    with volumes.owner(lab, tmp_path, releases.of(releases.SEVENTH)) as owner:
-        docker_client.install(tmp_path / "bin")
+    with volumes.owner(lab, tmp_path, releases.of(releases.LAST)) as owner:
         owner.rent({"server1": 11, "worker1": 21, "worker2": 22})
         owner.laptop.must("nodeagent bootstrap demo machines.txt --open")
         server, source, target = owner["server1"], owner["worker1"], owner["worker2"]
@@ -54,7 +51,7 @@ def test_no_service_restarts_and_no_volume_is_lost(lab, tmp_path):
             wait_until(lambda: '"downloading"' in server.sh(state), 120, "the first copy")
             server.sh("systemctl stop move")
 
-            upgrade_laptop(owner)
+            owner.upgrade_laptop()
             for machine in (server, source):
                 releases.install(lab, machine, cluster.release())
                 assert (faults(), tasks()) == ([], before)

@@ -1,1 +1,1 @@
-"""A server and a worker of an earlier release are upgraded, and then changed in the usual ways."""
+"""A server and a worker of the last release are upgraded, and then changed in the usual ways."""

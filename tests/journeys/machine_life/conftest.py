@@ -1,4 +1,4 @@
-"""A server and a worker of an earlier release, whose source of packages has a security update."""
+"""A server and a worker of the last release, whose source of packages has a security update."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import __version__
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.rig import releases
@@ -25,7 +24,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     )
     updates = {"window": "never", "packages": ["nodeagent"]}
     with owners_machines.site(lab, directory, updates=updates) as made:
-        made.release = releases.of(releases.THIRD)
+        made.release = releases.of(releases.LAST)
         made.user_data(cluster.PAIR)
         for machine, zone in zip(made.make(cluster.PAIR), ("WEST+11", "EAST-13"), strict=True):
             repositories.use(machine, directory, url, name=repositories.LIBRARY)
@@ -38,10 +37,10 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @pytest.fixture(scope="package")
 def upgraded(lab: Lab, site: Site) -> None:
     """Both have this tree's release, even if the first step was left out; so would a clone."""
+    site.release = releases.upcoming(lab)
     for machine in site.all:
-        if releases.version_on(machine) != __version__:
-            releases.install(lab, machine, cluster.release())
-    site.release = None
+        if releases.version_on(machine) == releases.LAST_VERSION:
+            releases.install(lab, machine, site.release)
     site.user_data(cluster.PAIR)
     user_data = (site.directory / "worker.yaml").read_text("utf-8")
     site["worker1"].write("/var/lib/cloud/seed/nocloud/user-data", user_data, 0o600)

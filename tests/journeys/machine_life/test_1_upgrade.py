@@ -1,4 +1,4 @@
-"""The nodes of an earlier release get this one, while a service answers on each."""
+"""The nodes of the last release get this one, while a service answers on each."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import __version__
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.discovery import passing, wait_listed
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
@@ -31,17 +30,17 @@ def nodes(lab: Lab, site: Site) -> Iterator[list[Machine]]:
 def test_the_server_gets_a_release_by_hand_and_the_worker_follows(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
-    """Both open what the earlier release has stored: the node's state, Consul's keys, a backup."""
+    """Both open what the last release has stored: the node's state, Consul's keys, a backup."""
     server, worker = nodes
-    assert {releases.version_on(machine) for machine in nodes} == {releases.THIRD_VERSION}
+    assert {releases.version_on(machine) for machine in nodes} == {releases.LAST_VERSION}
     listed = passing("edge", *(f"{machine.address}:{PORT}" for machine in nodes))
     wait_listed(server, listed, 90)
     backup = server.sh("nodeagent backup --now", timeout_s=120)
     engines = [engine_pid(machine) for machine in nodes]
     with Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
-        install_by_the_line(lab, server)
+        version = install_by_the_line(lab, server)
         with looking([server], pause_s=8) as [looks]:
-            wait_due(server, [worker], f"nodeagent {releases.THIRD_VERSION} to {__version__}")
+            wait_due(server, [worker], f"nodeagent {releases.LAST_VERSION} to {version}")
             server.run("nodeagent", "update", "--now")
             wait_one_build(server, nodes)
     assert client.said["failed"] == client.said["turned"] == 0

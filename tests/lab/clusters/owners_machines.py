@@ -48,8 +48,7 @@ class Site:
         release = self.release or cluster.release()
         agent = releases.source(self.lab, release)
         usual: dict[str, Any] = {"join": servers, "servers": len(servers), "agent": agent}
-        if self.release is None:  # most machines have no nftables, and no source for it
-            usual["ports"] = {"cluster": "open"}
+        usual["ports"] = {"cluster": "open"}  # most machines have no nftables, and no source for it
         file = cluster.cluster_file(self.lab, **{**usual, **self.keys})
         (self.directory / "cluster.yaml").write_text(json.dumps(file), "utf-8")
         keys = self.directory / "secrets.json"

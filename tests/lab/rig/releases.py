@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
 import os
 import platform
@@ -10,33 +11,22 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+import zipfile
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from nodeagent import __version__
 from nodeagent.machine.release import builder as release_builder
+from nodeagent.machine.release.release_file import VERSION_MODULE
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
 from tests.lab.rig.host import LabError, Waiting, run, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tools import build_release
 
-#: The first release; what its nodes have stored opens in every later one.
-FIRST = "0d1c726f479168ed5e78b2aaa662a5005eb7d91f"
-#: The second, the first that updates clusters and has containers in Consul.
-SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
-#: The third, the first with backups.
-THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
-#: The fourth, the first whose directory has settings and machines. Its pushes have no serials.
-FOURTH = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
-#: The fifth, the first with backups of volumes. Its snapshots have neither serials nor sizes.
-FIFTH = "ac0f0fa5a458e283b2b29e0d70d693d20ba9a090"
-#: The sixth, the last whose agents and commands have no common maintenance lock.
-SIXTH = "f5d88bf20602c25786c32a0cab1a6eeaa33dbb47"
-#: The seventh, the first with `deploy`, `move` and volumes' locations. Volumes have no identity.
-SEVENTH = "33563484cff10e6b578959ddf9894f7c1fddb8ab"
-#: The eighth, the last that neither keeps anonymous volumes nor pins bind mounts.
-EIGHTH = "58a5364f5c2200ad7f1ad6ef85b5736e65d832f8"
-THIRD_VERSION = "0.2.0"  # the fourth has the same number
+#: The last release. What older ones have stored is in tests/data/releases.
+LAST = "58a5364f5c2200ad7f1ad6ef85b5736e65d832f8"
+LAST_VERSION = "0.6.0"
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
 import platform
@@ -75,6 +65,33 @@ def of(commit: str, version: str = "") -> Path:
 
     kind = f"release-as-{version}" if version else f"release-{commit[:7]}"
     return images.stored(kind, [commit, version, platform.machine()], build, ".pyz")
+
+
+@functools.cache
+def upcoming(lab: Lab) -> Path:
+    """This tree's self-contained file, beside its install.sh, with a version above the last one.
+
+    Nodes update themselves only to a higher version, and the tree keeps the last release's number
+    until the next release is made. Until then, this is a copy with another number.
+    """
+    program = cluster.release()
+    if __version__ != LAST_VERSION:
+        return program
+    version = f"{LAST_VERSION}.1"
+    copy = lab.http_root / "upcoming" / program.name.replace(__version__, version)
+    copy.parent.mkdir(exist_ok=True)
+    with program.open("rb") as file:
+        copy.write_bytes(file.readline())  # the line with #!
+    with zipfile.ZipFile(program) as old, zipfile.ZipFile(copy, "a") as new:
+        for member in old.infolist():
+            content = old.read(member)
+            if member.filename == VERSION_MODULE:
+                content = content.replace(__version__.encode(), version.encode())
+            new.writestr(member, content, compresslevel=1)
+    script = program.with_name("install.sh").read_text("utf-8").replace(__version__, version)
+    script = script.replace(cluster.digest(program), cluster.digest(copy))
+    copy.with_name("install.sh").write_text(script, "utf-8")
+    return copy
 
 
 def wheel_of(commit: str) -> Path:
@@ -135,6 +152,13 @@ def source(lab: Lab, release: Path) -> dict[str, str]:
 def version_on(machine: Machine) -> str:
     """The version of its command `nodeagent`, without the build."""
     return machine.run("nodeagent", "--version").stdout.split()[1]
+
+
+def assert_runs(release: Path, machines: Iterable[Machine]) -> None:
+    """Compare the build too, since two releases may have the same version."""
+    build = run(sys.executable, "-I", release, "--version").stdout.strip()
+    assert "build" in build
+    assert {machine.sh("nodeagent --version") for machine in machines} == {build}
 
 
 def install(lab: Lab, machine: Machine, release: Path) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 
-from nodeagent import __version__
 from nodeagent.core import paths
+from nodeagent.machine.release.release_file import release_identity
 from tests.lab.clusters import cluster
+from tests.lab.rig import releases
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tools.release_page import INSTALL_LINE
@@ -14,21 +15,23 @@ from tools.release_page import INSTALL_LINE
 MAX_ROLLOUT_S = 500  # for all nodes to have been updated
 
 
-def install_by_the_line(lab: Lab, node: Machine) -> None:
-    """As the release's notes say; root needs no sudo."""
-    program = cluster.release()
+def install_by_the_line(lab: Lab, node: Machine) -> str:
+    """Install the upcoming release as its notes say, without sudo, and return its version."""
+    program = releases.upcoming(lab)
+    version = release_identity(program).version
     lab.serve(program)
     lab.serve(program.with_name("install.sh"))
     said = node.sh(f"release={lab.url}; {INSTALL_LINE.replace('sudo ', '')}", timeout_s=300)
-    assert said.startswith(f"nodeagent {__version__} is in /usr/local/bin, and this node has it")
+    assert said.startswith(f"nodeagent {version} is in /usr/local/bin, and this node has it")
     assert node.sh(f"readlink {paths.COMMAND}") == str(paths.LAUNCHER)
     assert node.sh("find /usr/local/bin -name '.*'") == ""
     node.sh(said.rpartition(": ")[2], timeout_s=300)
 
     def is_announced() -> bool:
-        return __version__ in cluster.consul_kv(node, "worker/updates")
+        return version in cluster.consul_kv(node, "worker/updates")
 
     wait_until(is_announced, 90, "the servers to tell all nodes of the release")
+    return version
 
 
 def wait_one_build(by_hand: Machine, nodes: list[Machine]) -> None:

@@ -92,6 +92,11 @@ class Owner:
         for name in names:
             self.machines.pop(name).destroy()
 
+    def upgrade_laptop(self) -> None:
+        """Replace the laptop's program with this tree's."""
+        (self.laptop.home / "bin/nodeagent").unlink()
+        (self.laptop.home / "bin/nodeagent").symlink_to(cluster.release())
+
     def listed(self) -> dict[str, Any]:
         said = self.laptop.must("nodeagent backup demo --json").removesuffix("exit 0")
         return dict(json.loads(said))

@@ -1,4 +1,4 @@
-"""A cluster of the second release brings itself to this one, with updates and services on."""
+"""A cluster of the last release brings itself to this one, with updates and services on."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import __version__
 from tests.lab.clusters import cluster
 from tests.lab.observers.discovery import passing, wait_listed
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
@@ -25,13 +24,12 @@ NODES = {
     "server-w3": "10.10.11.13",
     "worker-w1": "10.10.11.21",
 }
-OLD_VERSION = "0.1.0"  # as the second release calls itself
 
 
 @pytest.fixture(scope="module")
 def nodes(lab: Lab) -> Iterator[list[Machine]]:
-    """Nodes of the second release that are to take new ones, with a service on each."""
-    old = releases.of(releases.SECOND)
+    """Nodes of the last release that are to take new ones, with a service on each."""
+    old = releases.of(releases.LAST)
     file = cluster.cluster_file(
         lab,
         join=cluster.servers_of(NODES),
@@ -48,16 +46,16 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
     """While a server of the old release assigns the update slots, and after it."""
-    assert {releases.version_on(machine) for machine in nodes} == {OLD_VERSION}
+    assert {releases.version_on(machine) for machine in nodes} == {releases.LAST_VERSION}
     endpoints = [f"{machine.address}:{PORT}" for machine in nodes]
     wait_listed(nodes[0], passing("edge", *endpoints), 90)
     engines = {machine.name: (engine_pid(machine), restarts_of(machine)) for machine in nodes}
     began = time.monotonic()
     with Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
-        install_by_the_line(lab, nodes[1])
+        version = install_by_the_line(lab, nodes[1])
 
         others = [machine for machine in nodes if machine is not nodes[1]]
-        wait_due(others[0], others, f"nodeagent {OLD_VERSION} to {__version__}")
+        wait_due(others[0], others, f"nodeagent {releases.LAST_VERSION} to {version}")
         nodes[0].run("nodeagent", "update", "--now")
         wait_one_build(nodes[1], nodes)
     print(f"\nthree nodes in {time.monotonic() - began:.0f} s; a client: {client.summary(began)}")
