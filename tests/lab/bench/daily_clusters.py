@@ -28,7 +28,7 @@ from tests.lab.standins import repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
-LAST_RELEASE, LAST_VERSION = releases.EIGHTH, "0.6.0"
+LAST_RELEASE, LAST_VERSION = releases.LAST, releases.LAST_VERSION
 NODES = {**cluster.SERVERS, **cluster.WORKERS}
 RELEASED_NODES = {f"{name}-old": address.replace(".0.", ".1.") for name, address in NODES.items()}
 COMPOSE_MACHINE = {"compose": "10.10.0.31"}
