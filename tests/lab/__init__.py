@@ -9,5 +9,7 @@
     faults/      what is broken on purpose, to see what `nodeagent diagnose` finds
     bench/       measurements: `make bench`, `make tried`, and those that campaigns record
 
+record_samples.py records what a release stores, for tests/data/releases.
+
 The tests themselves are in tests/journeys and tests/campaigns.
 """

@@ -1,0 +1,35 @@
+"""The real restic lists and restores the repositories that each release has written."""
+
+from __future__ import annotations
+
+from nodeagent.shared.backups import storage
+from nodeagent.shared.backups.storage import Storage
+from tests import programs
+from tests.stored_samples import VOLUME_BACKUPS, sample, since
+
+__all__ = ["sample"]
+
+
+@since(VOLUME_BACKUPS)
+def test_the_directorys_key_is_enough_to_restore_a_volume(sample):
+    programs.need("restic", package="restic")
+    restic = storage.with_credentials(str(sample.path / "storage/demo"), {})
+    opened = Storage(restic, sample.secrets, sample.read_backup)
+
+    stored = opened.read_cluster()
+    files = sorted((sample.path / "backups").glob("*.backup"))
+    assert [(each.name, each.size, each.lineage) for each in stored.cluster] == [
+        (file.name, file.stat().st_size, sample.read_backup(file).manifest.lineage)
+        for file in files
+    ]
+
+    stored = opened.read_volumes(stored, storage.repositories_named(stored))
+    assert stored.problems == []
+    backups = [each for each in stored.volumes if not each.role][:2]
+    assert [(each.volume, each.node, each.consistency, each.size) for each in backups] == [
+        ("shop_data", "worker1", "consistent", len(text)) for text in ("first\n", "second\n")
+    ]
+    first = backups[0]
+    opened.repository(first.repository).restore(first.snapshot_id, sample.path / "restored")
+    [volume] = (sample.path / "restored").iterdir()
+    assert (volume / "note").read_text() == "first\n"
