@@ -7,6 +7,7 @@ import glob
 import json
 import os
 import platform
+import re
 import sys
 from typing import Any
 
@@ -17,19 +18,25 @@ from nodeagent.machine.ssh.remote_programs import (
     ask_running_engine,
     file_size,
     has_autolock,
+    output_of,
     read_text,
     start_program,
 )
+
+_AGENT_VERSION = re.compile(r'"agent_version": "([^"]+)"')
 
 
 def node_state() -> "dict[str, Any]":
     """Return the fields of `NodeState`, for `push`, `remove` and `uninstall`.
 
-    `version_line` costs another start of Python, so it is filled only for the argument `--version`.
+    `nodeagent --version` costs another start of Python. Without the argument `--version`, the
+    version is taken from the status if there is one, and then lacks the build.
     """
-    version = start_program(paths.LAUNCHER, "--version") if "--version" in sys.argv else None
     status = start_program(paths.LAUNCHER, "status", "--json")
     info = ask_running_engine("/info") or {}
+    status_json = status.communicate()[0]
+    found = None if "--version" in sys.argv else _AGENT_VERSION.search(status_json)
+    version_line = f"nodeagent {found[1]}" if found else output_of(paths.LAUNCHER, "--version")
     return {
         "processor": platform.machine(),
         "hostname": platform.node(),
@@ -46,8 +53,8 @@ def node_state() -> "dict[str, Any]":
         "backup_bytes": sum(map(file_size, glob.glob(f"{paths.BACKUPS}/*.backup"))),
         "release": read_text(paths.RELEASE_DIGEST).strip(),
         "old_release": read_text(paths.PUSH_OLD_RELEASE).strip(),
-        "version_line": version.communicate()[0] if version else "",
-        "status_json": status.communicate()[0],
+        "version_line": version_line,
+        "status_json": status_json,
         "adoption_json": read_text(paths.ADOPTED),
         "is_paused": os.path.exists(paths.PAUSED),
         "is_classic": read_text(paths.SWARM_MODE).strip() == "classic",

@@ -41,7 +41,7 @@ class NodeState:
     backup_bytes: int = 0
     release: str = ""  # the digest of the installed release's file
     old_release: str = ""
-    version_line: str = ""  # what `nodeagent --version` prints, if it was read `with_version`
+    version_line: str = ""  # as `nodeagent --version` prints it; the build only `with_version`
     status_json: str = ""
     adoption_json: str = ""
     is_paused: bool = False

@@ -463,7 +463,8 @@ class Laptop:
 
 
 def _without_unasked(state: str, arguments: tuple[str, ...]) -> str:
-    """A node reports its version only on request."""
+    """A node reports its build only on request."""
     if "--version" in arguments:
         return state
-    return json.dumps(json.loads(state) | {"version_line": ""})
+    values = json.loads(state)
+    return json.dumps(values | {"version_line": values.get("version_line", "").partition(" (")[0]})

@@ -1,0 +1,25 @@
+"""The script that reads a node's state, with a shell script as a stand-in for nodeagent."""
+
+import pytest
+
+from nodeagent.core import paths
+from nodeagent.laptop.push import on_node
+
+
+@pytest.mark.parametrize(
+    ("status", "arguments", "expected"),
+    [
+        ('{"agent_version": "0.5.0"}', [], "nodeagent 0.5.0"),
+        ('{"agent_version": "0.5.0"}', ["--version"], "nodeagent 0.5.0 (build 1f)"),
+        ("null", [], "nodeagent 0.5.0 (build 1f)"),
+    ],
+)
+def test_the_version_is_always_reported(tmp_path, monkeypatch, status, arguments, expected):
+    launcher = tmp_path / "nodeagent"
+    version = "echo 'nodeagent 0.5.0 (build 1f)'"
+    launcher.write_text(f"#!/bin/sh\n[ $1 = status ] && echo '{status}' || {version}\n")
+    launcher.chmod(0o755)
+    monkeypatch.setattr(paths, "LAUNCHER", launcher)
+    monkeypatch.setattr(on_node, "ask_running_engine", lambda _path: None)
+    monkeypatch.setattr("sys.argv", ["-", *arguments])
+    assert on_node.node_state()["version_line"].strip() == expected
