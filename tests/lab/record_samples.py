@@ -193,7 +193,8 @@ def _copy_cluster(server: Machine, worker: Machine, sample: Path) -> None:
     backups = cluster.inside(server, "/var/lib/nodeagent/backups")
     if backups.exists():
         shutil.copytree(backups, sample / "backups")
-    (sample / "consul.json").write_text(server.sh("nodeagent consul kv export"), "utf-8")
+    exported = server.sh("nodeagent consul kv export")  # with 0.1.0, after a warning about /tmp
+    (sample / "consul.json").write_text(exported[exported.index("[") :], "utf-8")
     swarm = {}
     for kind in ("node", "service", "config", "secret", "network"):
         swarm[kind] = _inspect(server, f"docker {kind} ls -q", f"docker {kind} inspect")
