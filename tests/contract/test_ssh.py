@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -263,6 +264,35 @@ def test_a_connection_that_has_gone_silent_is_not_used(
         next_command(owner)
         assert logins(owner) == 2
         os.kill(silent, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("setting", ["", f"ProxyJump root@{HERE}"], ids=["direct", "bastion"])
+def test_ctrl_c_ends_no_session_of_another_command(
+    owner: Owner, known_key: Path, setting: str
+) -> None:
+    """ssh leaves the process that reaches a bastion in the process group of the first command."""
+    owner.own_hosts.write_text(owner.name_of(known_key))
+    owner.configure(f"Host web\nHostName {HERE}\n{setting}")
+    program = (
+        "import sys; from nodeagent.machine.ssh import client, connections\n"
+        f"connections.MAX_AGE_S = {connections.MAX_AGE_S}\n"
+        "client.SshClient(sys.argv[1]).interact('web', 'echo in; cat', has_terminal=False)"
+    )
+    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    command = [sys.executable, "-c", program, str(owner.cluster_hosts)]
+    with (
+        owner.machine(known_key),
+        subprocess.Popen(command, start_new_session=True, **pipes) as first,
+    ):
+        assert first.stdout is not None
+        assert first.stdout.readline() == b"in\n"
+        echo = "while read line; do echo alive; done"
+        second = SshClient(owner.cluster_hosts).open_session("web", echo)
+        assert second.ask(timeout_s=30) == "alive"
+        os.killpg(first.pid, signal.SIGINT)
+        first.wait(30)
+        assert second.ask(timeout_s=30) == "alive"
+        second.close()
 
 
 def test_a_first_read_is_started_early_and_runs_once(owner: Owner, known_key: Path) -> None:

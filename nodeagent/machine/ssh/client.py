@@ -205,6 +205,7 @@ class _LoginSettings:
     user_files: tuple[str, ...]  # the user's own known hosts
     global_files: tuple[str, ...]
     is_strict: bool  # an unknown key is refused
+    has_proxy: bool  # such as a bastion
     text: str  # all settings, as `ssh -G` prints them
 
 
@@ -383,8 +384,12 @@ class SshClient:
     def _connection(self, machine: str) -> Connection:
         with self._lock(machine):
             if machine not in self._connections:
-                settings = f"{os.path.abspath(self._known_hosts)}\n{self._login_settings(machine)}"
-                self._connections[machine] = Connection(settings, self.known_host_key(machine))
+                login, key = self._login_settings(machine), self.known_host_key(machine)
+                identity = f"{os.path.abspath(self._known_hosts)}\n{key}\n{login.text}"
+                # A new key has yet to be recorded. A proxy stays in the process group of the
+                # command that started it, so Ctrl-C there would end the other commands' sessions.
+                is_shared = key and not login.has_proxy
+                self._connections[machine] = Connection(identity if is_shared else None)
             return self._connections[machine]
 
     def _lock(self, machine: str) -> threading.RLock:
@@ -488,6 +493,7 @@ class SshClient:
                 user_files=_parse_file_list(settings.get("userknownhostsfile", "")),
                 global_files=_parse_file_list(settings.get("globalknownhostsfile", "")),
                 is_strict=settings.get("stricthostkeychecking") in ("true", "yes"),
+                has_proxy="proxyjump" in settings or "proxycommand" in settings,
                 text=printed,
             )
         return self._logins[machine]

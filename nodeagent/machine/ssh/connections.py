@@ -27,11 +27,11 @@ _MAX_DIRECTORY_BYTES = 47
 
 
 class Connection:
-    """The shared connection to one machine, which the first ssh with its options opens."""
+    """The connection to one machine, which the first ssh with its options opens."""
 
-    def __init__(self, settings: str, host_key: str) -> None:
-        """Raises HostError. Without a known host key, no other command shares the connection."""
-        seed = f"{settings}\n{host_key or os.urandom(16)!r}\n{time.time() // MAX_AGE_S}"
+    def __init__(self, identity: str | None) -> None:
+        """Commands with the same `identity` share it; with None, none does. Raises HostError."""
+        seed = f"{identity or os.urandom(16)!r}\n{time.time() // MAX_AGE_S}"
         name = hashlib.sha256(seed.encode(errors="replace")).hexdigest()[:24]
         self._socket = os.path.join(_socket_directory(), name)
         #: Whether an earlier command has opened it, and it has not answered this one yet.
