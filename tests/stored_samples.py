@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
+import tarfile
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -59,7 +59,10 @@ def since(first: str) -> pytest.MarkDecorator:
 
 @pytest.fixture
 def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Sample:
-    shutil.unpack_archive(ARCHIVES / f"{request.param}.tar.xz", tmp_path, filter="tar")
+    with tarfile.open(ARCHIVES / f"{request.param}.tar.xz") as archive:
+        # The archives are ours. Debian 12's Python lacks the argument `filter`.
+        archive.extraction_filter = lambda member, _path: member
+        archive.extractall(tmp_path)
     return Sample(request.param, tmp_path)
 
 
