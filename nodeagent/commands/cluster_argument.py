@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 #: Any one identifies the directory.
 CLUSTER_FILES = (paths.MACHINES_NAME, "cluster.yaml", "secrets.json")
 
-MAX_EARLY_LOGINS = 8
 # The login and the role in a row of machines.txt as nodeagent writes it. They only tell where to
 # log in early, because loading the real parser takes as long as starting Python on a node.
 _TABLE_ROW = re.compile(r"(?m)^\w\S* +(\w[\w.@:\[\]-]*) +\S+ +(server|worker)$")
@@ -52,7 +51,7 @@ def open_cluster(
     see `SshClient.prepare`.
     """
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.ssh.client import SshClient
+    from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS, SshClient
 
     if not path.is_dir():
         raise UsageError(f"there is no directory {path}: specify the one that bootstrap created")

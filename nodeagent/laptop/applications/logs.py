@@ -36,6 +36,7 @@ from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, RETRY_S
 from nodeagent.machine.docker import logs_on_node
 from nodeagent.machine.docker.logs_on_node import LogTime, log_time
 from nodeagent.machine.docker.timestamps import read_time
+from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.ssh.running_script import RunningScript
 from nodeagent.shared.records.job_records import JobLog, JobResult
@@ -43,7 +44,6 @@ from nodeagent.shared.swarm_listing import SwarmListing
 
 SILENCE_S = 15.0  # without a heartbeat, until a node is named; ssh needs 10 s to give up a login
 MAX_QUEUED_BATCHES = 4  # of each node; then it has to wait for the reader
-MAX_EARLY_LOGINS = 8  # in a larger cluster, most machines would not be needed
 MAX_SHORT_LINES = 1000
 MAX_MESSAGE_BYTES = 2**16
 MAX_BATCH_BYTES = 2**24
@@ -210,7 +210,7 @@ def _follow(nodes: Sequence[_NodeLogs]) -> Iterator[Output]:
                 item = node.take()
                 if item is not None:
                     outputs.put(item.lines if isinstance(item, _Batch) else item)
-        except Exception as error:  # noqa: BLE001  it is raised again below
+        except Exception as error:  # noqa: BLE001  the reader's thread raises it again
             outputs.put(error)
 
     for node in nodes:

@@ -9,6 +9,7 @@ while it follows a log, it skips whole files if it falls behind a burst (moby
 daemon/logger/loggerutils/follow.go). The logs of other drivers are read through the Engine.
 """
 
+import abc
 import base64
 import codecs
 import contextlib
@@ -135,6 +136,7 @@ class _Spool:
         self._sizes: list[int] = []  # of the messages that the printer has not taken yet
         self._end = self._room = 0
         with contextlib.suppress(OSError):  # logs are needed even if the disk is not writable
+            # It stays open until the script ends, which also deletes it.
             self._file = tempfile.TemporaryFile(dir=_SPOOL_DIRECTORY)  # noqa: SIM115
             disk = os.statvfs(_SPOOL_DIRECTORY)
             self._room = min(disk.f_bavail * disk.f_frsize // 4, _MAX_SPOOL_BYTES)
@@ -299,7 +301,7 @@ class _LogReader:
 # -- One container
 
 
-class _Log:
+class _Log(abc.ABC):
     """Yields a container's earlier records and then its new ones, in batches."""
 
     def __init__(self, details: Any, task: str, since: LogTime, max_lines: "int | None") -> None:
@@ -326,11 +328,13 @@ class _Log:
     def new_batches(self) -> "Iterator[bytes]":
         return filter(None, map(self._wanted, self._new_records()))
 
+    @abc.abstractmethod
     def _earlier_records(self) -> "Iterator[bytes]":
-        raise NotImplementedError
+        """Yield the records that the log has now, several at a time."""
 
+    @abc.abstractmethod
     def _new_records(self) -> "Iterator[bytes]":
-        raise NotImplementedError
+        """Yield the following records as they are written."""
 
     def _wanted(self, records: bytes) -> bytes:
         """Leave out the records before `since`."""

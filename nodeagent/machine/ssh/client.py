@@ -35,6 +35,7 @@ from nodeagent.machine.ssh.interpreter import Interpreter, NotStartedError
 from nodeagent.machine.ssh.login import DEFAULT_USER, SESSION_KEEPALIVE_S, Login, RemoteResult
 
 CONNECT_TIMEOUT_S = 10
+MAX_EARLY_LOGINS = 8  # machines that a command logs in to before it knows which it needs
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
 SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
 MAX_LINE_BYTES = 4096

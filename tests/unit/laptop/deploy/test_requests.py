@@ -102,9 +102,10 @@ def newer_release_is_stored(swarm, monkeypatch):
         send(objects, services)
         raise Killed("after the release")
 
-    with monkeypatch.context() as patch, pytest.raises(Killed):  # noqa: PT012
+    with monkeypatch.context() as patch:
         patch.setattr(swarm, "send", store_and_die)
-        swarm.deploy(stack(image="shop:2"))
+        with pytest.raises(Killed):
+            swarm.deploy(stack(image="shop:2"))
 
 
 def result_is_missing(swarm, _):
@@ -202,9 +203,10 @@ def test_each_node_gets_its_labels_in_one_update_and_a_retry_keeps_them(monkeypa
         label_nodes(swarm, updates[:1])
         raise Killed("after one node")
 
-    with monkeypatch.context() as patch, pytest.raises(Killed):  # noqa: PT012
+    with monkeypatch.context() as patch:
         patch.setattr(swarm, "label_nodes", label_one_and_die)
-        swarm.deploy(stack(30))
+        with pytest.raises(Killed):
+            swarm.deploy(stack(30))
     labels = swarm.nodes["birch"].labels
     swarm.deploy(stack(30))
     assert swarm.nodes["birch"].labels == labels
