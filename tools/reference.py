@@ -47,14 +47,14 @@ COMPOSE_PARTS = {
 
 def parsers(parser: Parser | None = None, words: str = "") -> Iterator[tuple[str, Parser]]:
     """Yield every command with its parser: `secrets`, `secrets new`, …"""
-    for name, command_parser in (parser or make_parser()).command_parsers().items():
+    for name, command_parser in (parser or make_parser()).command_parsers.items():
         yield words + name, command_parser
         yield from parsers(command_parser, f"{words}{name} ")
 
 
 def public_parsers(names: Iterable[str]) -> dict[str, Parser]:
     """Return the parsers of these commands, or of their subcommands if they have any."""
-    command_parsers = make_parser().command_parsers()
+    command_parsers = make_parser().command_parsers
     found: dict[str, Parser] = {}
     for name in names:
         parser = command_parsers[name]

@@ -57,5 +57,5 @@ def _add_completers(parser: Parser) -> None:
             action.complete = shtab.FILE
         elif action.metavar == "COMMAND" and action.choices is None:
             action.choices = list(PUBLIC_COMMANDS)
-    for command_parser in parser.command_parsers().values():
+    for command_parser in parser.command_parsers.values():
         _add_completers(command_parser)

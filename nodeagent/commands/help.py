@@ -32,8 +32,8 @@ def run_help(arguments: argparse.Namespace) -> int:
     for name in names:
         if not parser.command_names():
             break
-        if name not in parser.command_parsers():
+        if name not in parser.command_parsers:
             parser.error(parser.unknown_command_message(name))
-        parser = parser.command_parsers()[name]
+        parser = parser.command_parsers[name]
     parser.print_help()
     return Exit.OK

@@ -59,22 +59,24 @@ class Parser(argparse.ArgumentParser):
     allows_options_between_positionals = False
     takes_remote_command = False  # the words after `--` are the argument `command`
     _is_parsing_intermixed = False
+    command_parsers: Mapping[str, Parser] = {}  # those of the subcommands, by name
 
-    def command_parsers(self) -> Mapping[str, Parser]:
-        """Return the parsers of this parser's subcommands, by name."""
-        for action in self._actions:
-            if isinstance(action, argparse._SubParsersAction):
-                return action.choices
-        return {}
+    def add_subparsers(self, **options: Any) -> Any:
+        commands = super().add_subparsers(**options)
+        self.command_parsers = commands.choices
+        return commands
 
     def command_names(self) -> Sequence[str]:
         """Return the names of the subcommands that people can type."""
-        return list(self.command_parsers())
+        return list(self.command_parsers)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse a command's arguments, and reject unknown ones, where its options are known."""
         if self._is_parsing_intermixed:  # before 3.13, argparse calls this for each of two passes
             return super().parse_known_args(args, namespace)
+        word = next((each for each in args if each not in ("-v", "--verbose")), "-")
+        if self.command_names() and _is_operand(word) and word not in self.command_parsers:
+            self.error(self.unknown_command_message(word))  # argparse would list all commands
         command: list[str] = []
         if self.takes_remote_command and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
@@ -94,18 +96,6 @@ class Parser(argparse.ArgumentParser):
             return self.parse_known_intermixed_args(args, namespace)
         finally:
             self._is_parsing_intermixed = False
-
-    def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Reject a word that is not a valid choice; argparse's message would list all commands."""
-        if action.choices is None or value in action.choices:
-            return
-        from nodeagent.commands.suggestions import did_you_mean
-
-        if isinstance(action, argparse._SubParsersAction):
-            self.error(self.unknown_command_message(value))
-        choices = [str(choice) for choice in action.choices]
-        hint = did_you_mean(str(value), choices) or f" (choose from {', '.join(choices)})"
-        raise argparse.ArgumentError(action, f"invalid choice: {value!r}{hint}")
 
     def unknown_command_message(self, word: str) -> str:
         from nodeagent.commands.suggestions import DOCKER_COMMANDS, did_you_mean

@@ -69,7 +69,7 @@ NEGATION = re.compile(r"^(un|de|dis|no-?)|(?<=^with)out")
 
 
 def did_you_mean(typed: str, valid_words: Collection[str]) -> str:
-    """Return ` (did you mean …?)` for a command, an option or a choice that is not valid, or ""."""
+    """Return ` (did you mean …?)` for a command or an option that is not valid, or ""."""
     if typed in SYNONYMS:
         closest_word = typed
     else:

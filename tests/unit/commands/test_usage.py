@@ -95,7 +95,6 @@ def test_verbose_works_before_and_after_the_command(words: str, is_verbose: bool
         ("upgarde", "push --upgrade"),
         ("init", "bootstrap"),
         ("secrets create", "new"),
-        ("secrets rotate gosip", "gossip"),
         ("status --wiat", "--wait"),
         ("apply --timout=5", "--timeout"),
         ("status -json", "--json"),
@@ -131,11 +130,12 @@ def test_a_suggestion_is_what_was_meant_and_never_its_opposite(
         ("uninstall --yes", "`sudo nodeagent leave`, then `sudo nodeagent reset`"),
         ("apply demo", "for a cluster: nodeagent push CLUSTER)"),
         ("secrets rotate all", "(choose from gossip, tokens, ca, swarm, wireguard)"),
+        ("-v secrets -v rotat", "(did you mean rotate?)"),
         ("status --frob", "there is no option --frob; see nodeagent status --help"),
     ],
 )
 def test_a_mistake_names_what_to_type(words: str, expected: str, capsys: Out) -> None:
-    assert expected in error_line(words, capsys)
+    assert expected in error_line(words, capsys).replace("'", "")  # Python 3.11 quotes choices
 
 
 def test_every_suggestion_exists(parsers: dict[str, Parser]) -> None:
