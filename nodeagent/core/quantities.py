@@ -49,11 +49,9 @@ GIB = 1 << 30
 
 def format_size(size_bytes: int) -> str:
     """Return a size such as `12 KiB`, `340 MiB` or `1.5 GiB`."""
-    if size_bytes >= GIB:
-        return f"{size_bytes / GIB:.1f} GiB"
-    if size_bytes >= MIB:
-        return f"{size_bytes / MIB:.0f} MiB"
-    return f"{-(-size_bytes // 1024)} KiB"
+    import humanize  # the idle agent prints no sizes
+
+    return humanize.naturalsize(size_bytes, True, format="%.1f" if size_bytes >= GIB else "%.0f")
 
 
 def is_disk_full(free_bytes: int, size_bytes: int) -> bool:

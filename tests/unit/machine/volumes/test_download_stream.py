@@ -66,7 +66,7 @@ def test_files_keep_their_content_and_time_and_stay_private(tmp_path):
     )
     out = tmp_path / "new/out"
     assert download(stream, out, say=said.append) == 0
-    assert said == ["The plan.", f"Downloaded {out}/data (1 KiB), {out}/single (1 KiB)."]
+    assert said == ["The plan.", f"Downloaded {out}/data (9 Bytes), {out}/single (9 Bytes)."]
     assert os.readlink(out / "data/link") == "/etc/hosts"
     found = {str(each.relative_to(out)): each for each in out.rglob("*") if not each.is_symlink()}
     umask = os.umask(0o022)
@@ -156,7 +156,7 @@ def test_a_stream_that_is_cut_off_leaves_nothing_even_with_exit_code_0(tmp_path)
 def test_a_failure_leaves_nothing(tmp_path, monkeypatch, error):
     def progress(line):
         if line.startswith("download: "):
-            assert line == "download: 1 KiB of 1 KiB"
+            assert line == "download: 9 Bytes of 9 Bytes"
             [incomplete] = tmp_path.iterdir()
             assert incomplete.name.startswith("nodeagent-incomplete-")
             assert stat.S_IMODE(incomplete.stat().st_mode) == 0o700
@@ -190,7 +190,7 @@ def test_nothing_is_replaced(tmp_path, monkeypatch, make, when):
 def test_a_plan_creates_nothing(tmp_path):
     said: list[str] = []
     assert download(stream_of(TOP), tmp_path / "out", is_plan=True, say=said.append) == 0
-    assert said[-1] == f"Without --plan, this writes {tmp_path}/out/data (1 KiB)."
+    assert said[-1] == f"Without --plan, this writes {tmp_path}/out/data (9 Bytes)."
     assert not list(tmp_path.iterdir())
 
 
