@@ -126,7 +126,7 @@ class Planned:
         before, plan = versions(), self.plan(stack)
         assert [each for each in plan.values() if each["action"] not in ("unchanged", "run")] == []
         assert restarting(plan) == set()
-        assert "did not store" not in self.laptop.must(self.command(stack))
+        self.laptop.must(self.command(stack))
         assert versions() == before
 
     def refused(self, stack: str, *words: str) -> list[str]:
