@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import ast
 import contextlib
 import functools
@@ -10,7 +9,8 @@ import io
 import itertools
 import re
 import shlex
-from collections.abc import Iterator
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,7 @@ from nodeagent import cli
 from nodeagent.commands import relay
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
-from tests.lab.rig import pages
+from tests.lab.rig import pages, releases
 from tools import reference
 
 PROJECT = Path(__file__).parents[3]
@@ -31,6 +31,7 @@ PAGES = {
     str(path.relative_to(PROJECT)): path.read_text("utf-8")
     for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
 }
+parser = functools.cache(cli.make_parser)
 MARKDOWN = MarkdownIt().enable("table")
 BASE = {"cluster": "demo", "servers": 3, "address": "eth1", "join": ["10.10.0.11"]}
 
@@ -66,26 +67,26 @@ def test_links_lead_somewhere(page: str) -> None:
             assert anchor in anchors(there.read_text("utf-8")), target
 
 
-def fences(*languages: str) -> list[tuple[str, str]]:
+def fences(*languages: str, manual: dict[str, str] = PAGES) -> list[tuple[str, str]]:
     """Each piece of code in one of these languages, with the page it stands on."""
     return [
         (page, token.content)
-        for page, text in PAGES.items()
+        for page, text in manual.items()
         for token in tokens(text)
         if token.type == "fence" and token.info in languages
     ]
 
 
-def shell_commands() -> list[tuple[str, str]]:
+def shell_commands(manual: dict[str, str] = PAGES) -> list[tuple[str, str]]:
     """What is given to nodeagent, in code that people copy and between backquotes."""
     found = [
         (page, command.text.replace("\\\n", ""))
-        for page, code in fences("console", "sh")
+        for page, code in fences("console", "sh", manual=manual)
         for command in pages.commands(code)
     ]
     found += [
         (page, token.content)
-        for page, text in PAGES.items()
+        for page, text in manual.items()
         for token in tokens(text)
         if token.type == "code_inline"
     ]
@@ -98,28 +99,31 @@ def test_commands_are_found() -> None:
     assert len(verbs) >= 15, verbs
 
 
-@pytest.fixture(scope="module")
-def parser() -> argparse.ArgumentParser:
-    return cli.make_parser()
+@pytest.fixture
+def usage_error(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
+    """Return a function that gives the parser's error for a command line, or ""."""
+    monkeypatch.setattr(relay, "is_cluster_directory", lambda path: path == Path("demo"))
+
+    def parse(call: str) -> str:
+        said = io.StringIO()
+        words = shlex.split(call.replace("COMMAND", "status"), comments=True)
+        if relayed := relay.find_relay(words):
+            words = relayed.words
+        with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
+            try:
+                parser().parse_args(words)
+            except SystemExit as ended:  # also of --help
+                # Text may name a command without all that it needs.
+                if ended.code and "arguments are required" not in said.getvalue():
+                    return said.getvalue()
+        return ""
+
+    return parse
 
 
 @pytest.mark.parametrize(("page", "call"), sorted(set(shell_commands())))
-def test_every_command_is_one(
-    page: str, call: str, parser: argparse.ArgumentParser, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    said = io.StringIO()
-    code: object = 0
-    words = shlex.split(call.replace("COMMAND", "status"), comments=True)
-    monkeypatch.setattr(relay, "is_cluster_directory", lambda path: path == Path("demo"))
-    if relayed := relay.find_relay(words):
-        words = relayed.words
-    with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
-        try:
-            parser.parse_args(words)
-        except SystemExit as ended:  # also of --help
-            code = ended.code
-    # Text may name a verb without all that it needs.
-    assert code == 0 or "arguments are required" in said.getvalue(), f"{page}: {said.getvalue()}"
+def test_every_command_is_one(page: str, call: str, usage_error: Callable[[str], str]) -> None:
+    assert not usage_error(call), page
 
 
 #: The first lines of examples in YAML that are not specs.
@@ -138,6 +142,21 @@ def test_every_example_of_a_spec_is_valid(page: str, example: str) -> None:
     keys = yaml.safe_load(example)
     rest = [yaml.safe_dump({key: BASE[key]}) for key in BASE.keys() - keys]
     spec.parse("".join((example, *rest)), page, spec.Spec if "role" in keys else Cluster)
+
+
+@pytest.mark.full
+def test_the_last_releases_commands_and_specs_are_valid(usage_error: Callable[[str], str]) -> None:
+    def git(*words: str) -> str:
+        return subprocess.check_output(["git", *words], cwd=PROJECT, text=True)
+
+    files = git("ls-tree", "-r", "--name-only", releases.LAST, "README.md", "docs").split()
+    manual = {name: git("show", f"{releases.LAST}:{name}") for name in files if name[-3:] == ".md"}
+    calls = {call for _, call in shell_commands(manual)}
+    assert len(calls) > 100
+    assert list(filter(usage_error, calls)) == []
+    for page, example in fences("yaml", manual=manual):
+        if not example.startswith((*OTHER_YAML, "# stopped.yaml\n")):
+            test_every_example_of_a_spec_is_valid(page, example)
 
 
 LISTS = [
