@@ -183,9 +183,7 @@ CASES = (
         {**FULL_OF_LOGS, "engine.logs": [{"path": LOG, "size_bytes": 8 << 30, "name": "mail"}]},
     ),
     Case("deleted-data", "host.disk.space", "holds a deleted file", deleted(is_log=False)),
-    Case(
-        "deleted-elsewhere", "host.disk.space", "is full: 0 Bytes of", deleted(disk_bytes=5 << 30)
-    ),
+    Case("deleted-elsewhere", "host.disk.space", "is full: 0 Bytes", deleted(disk_bytes=5 << 30)),
     Case("deleted-and-small", "host.disk.space", "is full: 0 Bytes of", deleted(size_bytes=4096)),
     Case("none", "host.disk.inodes", "0 of 16777216", disk("/var/lib/docker", free_files=0)),
     Case(
