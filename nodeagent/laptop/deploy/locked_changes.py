@@ -31,12 +31,13 @@ class LockedChanges:
     def send(
         self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]
     ) -> SendResult:
-        self.confirm_lock()
-        return self.target.send(objects, services)
+        def send_from(start: int) -> SendResult:
+            return self.target.send(objects[start:], services[max(start - len(objects), 0) :])
+
+        return self._in_batches(send_from, len(objects) + len(services))
 
     def label_nodes(self, updates: Sequence[LabelUpdate]) -> SendResult:
-        self.confirm_lock()
-        return self.target.label_nodes(updates)
+        return self._in_batches(lambda at: self.target.label_nodes(updates[at:]), len(updates))
 
     def remove(
         self,
@@ -46,14 +47,16 @@ class LockedChanges:
         report: Callable[[str], None] = lambda _name: None,
     ) -> None:
         """Remove all of them in their order; `report` receives the name of each that is gone."""
-        while names:
-            self.confirm_lock()
-            result = self.target.remove(kind, names, node)
-            for name in names[: result.count]:
+
+        def remove_from(start: int) -> SendResult:
+            result = self.target.remove(kind, names[start:], node)
+            for name in names[start : start + result.count]:
                 report(name)
-            names = names[result.count :]
-            if result.error:
-                raise HostError("remove the", f"{kind} {names[0]}", one_line(result.error))
+            return result
+
+        result = self._in_batches(remove_from, len(names))
+        if result.error:
+            raise HostError("remove the", f"{kind} {names[result.count]}", one_line(result.error))
 
     def scale_to_zero(self, service: str) -> None:
         self.confirm_lock()
@@ -72,3 +75,12 @@ class LockedChanges:
     ) -> None:
         self.confirm_lock()
         self.target.carry_volume(node, volume, name, labels)
+
+    def _in_batches(self, batch_from: Callable[[int], SendResult], total: int) -> SendResult:
+        """Repeat a call that makes only the first few changes, until all are made or one fails."""
+        count, error = 0, ""
+        while count < total and not error:
+            self.confirm_lock()
+            result = batch_from(count)
+            count, error = count + result.count, result.error
+        return SendResult(count, error)

@@ -7,8 +7,10 @@ import base64
 import hmac
 import json
 import re
+import select
 import time
 import urllib.parse
+from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
@@ -24,7 +26,7 @@ from nodeagent.machine.ssh.remote_programs import (
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
 RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py
 _REGISTRY_TIMEOUT_S = 20
-_BATCH_S = 2  # far less than a lock outlasts its confirmation
+_BATCH_S = 5  # far less than a lock outlasts its confirmation
 _SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
 # The Engine has one status for most errors of a registry. These are Go's words for a failure of the
 # network, and the statuses of a server that is out of order; anything else is a refusal.
@@ -101,53 +103,65 @@ def stored_releases(stack: str) -> "dict[str, Any]":
 
 
 def send(objects: "list[dict[str, Any]]", services: "list[dict[str, Any]]") -> "dict[str, Any]":
-    """Send `ObjectRequest`s and then `ServiceRequest`s, up to the first that fails."""
-    count = 0
-    try:
-        for request in objects:
+    """Send a batch of `ObjectRequest`s and then `ServiceRequest`s."""
+    ids: dict[str, dict[str, str]] = {}  # by kind and name
+
+    def send_one(request: "dict[str, Any]") -> None:
+        if "path" in request:
             ask_engine(request["path"], request["body"])
-            count += 1
-        ids = {}
-        for kind in ("Config", "Secret") if services else ():
-            for each in ask_engine(f"/{kind.lower()}s"):
-                ids[kind, each["Spec"]["Name"]] = each["ID"]
-        for request in services:
-            container = request["spec"]["TaskTemplate"]["ContainerSpec"]
-            for kind in ("Config", "Secret"):
-                for reference in container.get(f"{kind}s") or ():
-                    reference[f"{kind}ID"] = ids.get((kind, reference[f"{kind}Name"]), "")
-            _send_service(request)
-            count += 1
-    except OSError as error:
-        return {"count": count, "error": str(error)}
-    return {"count": count, "error": ""}
+            return
+        container = request["spec"]["TaskTemplate"]["ContainerSpec"]
+        for kind in ("Config", "Secret"):
+            for reference in container.get(f"{kind}s") or ():
+                if kind not in ids:
+                    listed = ask_engine(f"/{kind.lower()}s")
+                    ids[kind] = {each["Spec"]["Name"]: each["ID"] for each in listed}
+                reference[f"{kind}ID"] = ids[kind].get(reference[f"{kind}Name"], "")
+        _send_service(request)
+
+    return _run_batch(send_one, objects + services)
 
 
 def label_nodes(updates: "list[dict[str, Any]]") -> "dict[str, Any]":
-    """Apply `LabelUpdate`s in their order, up to the first that fails. Return a `SendResult`."""
-    for count, update in enumerate(updates):
+    """Apply a batch of `LabelUpdate`s."""
+
+    def label(update: "dict[str, Any]") -> None:
         path = f"/nodes/{update['node_id']}"
-        try:
-            node = ask_engine(path)
-            labels = {**(node["Spec"].get("Labels") or {}), **update["labels"]}
-            node["Spec"]["Labels"] = {key: it for key, it in labels.items() if it is not None}
-            ask_engine(f"{path}/update?version={node['Version']['Index']}", node["Spec"])
-        except OSError as error:
-            return {"count": count, "error": str(error)}
-    return {"count": len(updates), "error": ""}
+        node = ask_engine(path)
+        labels = {**(node["Spec"].get("Labels") or {}), **update["labels"]}
+        node["Spec"]["Labels"] = {key: it for key, it in labels.items() if it is not None}
+        ask_engine(f"{path}/update?version={node['Version']['Index']}", node["Spec"])
+
+    return _run_batch(label, updates)
 
 
 def remove(kind: str, names: "list[str]") -> "dict[str, Any]":
-    """Remove objects, up to the first that fails or for `_BATCH_S`. Return a `SendResult`."""
+    """Remove a batch of objects."""
+
+    def remove_one(name: str) -> None:  # a large volume takes long
+        ask_engine(f"/{kind}s/{urllib.parse.quote(name, '')}", method="DELETE", timeout_s=None)
+
+    return _run_batch(remove_one, names)
+
+
+def _run_batch(change: "Callable[[Any], None]", requests: "list[Any]") -> "dict[str, Any]":
+    """Make the first changes in their order, up to one that fails. Return a `SendResult`.
+
+    This script must not outlast the command's lock. The lock of a killed command expires, so a
+    batch ends after `_BATCH_S`. An interrupted command releases its lock at once, and closes this
+    script's output.
+    """
     deadline = time.monotonic() + _BATCH_S
-    for count, name in enumerate(names):
-        if count and time.monotonic() > deadline:
+    closing = select.poll()
+    closing.register(1, 0)  # errors and hang-ups are always reported
+    for count, request in enumerate(requests):
+        if count and (time.monotonic() > deadline or closing.poll(0)):
             return {"count": count, "error": ""}
-        try:  # a large volume takes long
-            ask_engine(f"/{kind}s/{urllib.parse.quote(name, '')}", method="DELETE", timeout_s=None)
+        try:
+            change(request)
         except OSError as error:
             return {"count": count, "error": str(error)}
-    return {"count": len(names), "error": ""}
+    return {"count": len(requests), "error": ""}
 
 
 def _send_service(request: "dict[str, Any]") -> None:

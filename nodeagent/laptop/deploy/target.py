@@ -105,8 +105,8 @@ class LabelUpdate:
 
 @frozen_dataclass
 class SendResult:
-    count: int  # of the requests that have succeeded
-    error: str  # of the next one; the rest was not sent
+    count: int  # of the requests that have succeeded; the node stops after a few seconds
+    error: str  # of the next one, if it has failed; the rest was not sent
 
 
 @frozen_dataclass

@@ -155,8 +155,7 @@ class Undeployment:
         ]
         stored = list(removal.releases)
         if removal.services:
-            confirm_lock()
-            stored += self._store_services(survey)
+            stored += self._store_services(survey, changes)
             if saved:
                 self._back_up_services()
             self.say(f"Removing the services of stack {self.stack}.")
@@ -180,13 +179,13 @@ class Undeployment:
             if task.service_id in service_ids or task.template.labels.get(STACK_LABEL) == self.stack
         ]
 
-    def _store_services(self, survey: _Survey) -> list[str]:
+    def _store_services(self, survey: _Survey, changes: LockedChanges) -> list[str]:
         """Store the services as a release, since only they show which volumes are external."""
         content = releases.running_content(self.stack, survey.seen)
         requests = survey.history.additions(
             [(content, releases.UNFINISHED)] * releases.fits(content)
         )
-        if error := self.target.send(requests, []).error:
+        if error := changes.send(requests, []).error:
             raise HostError("store a release of", self.stack, error)
         return [request.name for request in requests]
 

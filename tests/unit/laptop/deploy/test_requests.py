@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -225,3 +228,38 @@ def test_only_the_labels_that_met_another_update_are_sent_again(monkeypatch):
         swarm.deploy(stack(3))
     assert [len(updates) for [updates] in swarm.calls_of("label_nodes")] == [3, 2]
     assert swarm.services == {}
+
+
+# -- Batches
+
+
+@pytest.mark.parametrize("keeps_lock", [True, False])
+def test_the_lock_is_confirmed_before_each_batch_of_services(monkeypatch, keeps_lock):
+    swarm = Swarm()
+
+    def send_one(objects, services):
+        swarm.has_lock = keeps_lock or not services
+        return SimulatedSwarm.send(swarm, objects[:1], [] if objects else services[:1])
+
+    monkeypatch.setattr(swarm, "send", send_one)
+    with nullcontext() if keeps_lock else pytest.raises(RefusedError, match="has lost its lock"):
+        swarm.deploy(stack(3))
+    assert len(swarm.services) == (3 if keeps_lock else 1)
+
+
+@pytest.mark.parametrize("program", ["send", "label_nodes", "remove"])
+@pytest.mark.parametrize(("end", "count"), [("", 3), ("is late", 1), ("is interrupted", 1)])
+def test_a_node_makes_no_change_that_could_outlast_the_lock(program, end, count):
+    requests = [{"path": "/", "body": {}, "node_id": "", "labels": {}}] * 3
+    arguments = {"send": (requests, []), "label_nodes": (requests,), "remove": ("x", ["a"] * 3)}
+    script = f"""
+import os, sys
+from nodeagent.laptop.deploy import on_node
+on_node.ask_engine = lambda *_, **__: {{"Spec": {{}}, "Version": {{"Index": 1}}}}
+on_node._BATCH_S = {-1 if end == "is late" else 1000}
+reader, writer = os.pipe()
+os.dup2(writer, 1)
+{"os.close(reader)" * (end == "is interrupted")}
+sys.exit(10 + on_node.{program}(*{arguments[program]})["count"])
+"""
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 10 + count
