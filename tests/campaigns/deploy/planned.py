@@ -118,16 +118,18 @@ class Planned:
 
     def assert_unchanged(self, stack: str) -> None:
         """Nothing is planned but the jobs, and a deployment gives no other service a version."""
+        plan = self.plan(stack)
+        jobs = {key for key, each in plan.items() if each["action"] == "run"}
 
         def versions() -> dict[str, int]:
             services = self.services(stack).items()
-            return {key: each["Version"] for key, each in services if "JobStatus" not in each}
+            return {key: each["Version"] for key, each in services if key not in jobs}
 
-        before, plan = versions(), self.plan(stack)
+        before = versions()
         assert [each for each in plan.values() if each["action"] not in ("unchanged", "run")] == []
         assert restarting(plan) == set()
         self.laptop.must(self.command(stack))
-        assert versions() == before
+        assert versions() == before, (versions(), before)
 
     def refused(self, stack: str, *words: str) -> list[str]:
         """Check that the plan and the deployment refuse alike; return the printed commands."""

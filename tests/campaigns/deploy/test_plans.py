@@ -150,8 +150,9 @@ EDITS = {
         "stop_grace_period: 10s, read_only: false, deploy: {rollback_config: {parallelism: 1}}",
         False,
     ),
-    "newer": ("", "security_opt: [no-new-privileges], oom_score_adj: 5", None),
 }
+#: By the first version of the Engine that has them.
+NEWER_KEYS = {25: "security_opt: [no-new-privileges]", 27: "oom_score_adj: 5"}
 EDITS_TOP = "networks: {back: {}}, secrets: {a: {content: one}, b: {content: two}}"
 ROUNDS = 3
 
@@ -160,26 +161,33 @@ def test_seeded_edits_restart_exactly_the_announced_tasks(site):
     """Each service gets its own edit first. Then edits are added and undone at random."""
     for name in ("a.conf", "b.conf"):
         (site.laptop.home / name).write_text(name)
-    made: dict[str, dict[str, bool]] = {key: {key: False} for key in EDITS}
+    edits, version = dict(EDITS), int(site.ask_engine("/version")["Version"].partition(".")[0])
+    for since, text in NEWER_KEYS.items():
+        if version >= since:
+            edits[f"since-{since}"] = ("", text, True)
+        else:
+            site.write("edits", {"newer": service(text)})
+            site.refused("edits", f"needs Docker {since}.0")
+    made: dict[str, dict[str, bool]] = {key: {key: False} for key in edits}
 
     def deploy():
         at_once = "deploy: {update_config: {parallelism: 0}}"
-        texts = {key: [EDITS[name][:2][made[key][name]] for name in made[key]] for key in made}
+        texts = {key: [edits[name][:2][made[key][name]] for name in made[key]] for key in made}
         site.write("edits", {key: service(at_once, *texts[key]) for key in made}, EDITS_TOP)
         return site.deploy("edits")
 
     deploy()
-    made = {key: {key: True} for key in EDITS}
-    expected = {key: EDITS[key][2] for key in EDITS if EDITS[key][2] is not None}
+    made = {key: {key: True} for key in edits}
+    expected = {key: edits[key][2] for key in edits if edits[key][2] is not None}
     plan = deploy()
     assert {key: plan[key]["restarts"] for key in expected} == expected
     site.assert_unchanged("edits")
     # Most edits restart every task, and would hide what the others do together.
-    weights = [1 if restarts and key != "port" else 5 for key, (*_, restarts) in EDITS.items()]
+    weights = [1 if restarts and key != "port" else 5 for key, (*_, restarts) in edits.items()]
     for seed in range(ROUNDS):
         draw = random.Random(seed)
         for own in made.values():
-            for name in draw.choices(list(EDITS), weights, k=2):
+            for name in draw.choices(list(edits), weights, k=2):
                 own[name] = not own.get(name)
         deploy()
     site.assert_unchanged("edits")
@@ -253,7 +261,7 @@ def test_going_back_from_a_paused_update_keeps_the_tasks_that_it_has_not_reached
 
 
 def test_a_service_that_has_given_up_or_is_pending_starts_after_the_next_deployment(site):
-    mount = "volumes: [{type: bind, source: /srv/later, target: /later, read_only: true}]"
+    mount = "volumes: ['/srv:/srv:ro'], command: \"sh -c 'ls /srv/later && exec sleep 1d'\""
     services = {
         "once": service(ON_WORKER, mount, "restart: 'no'"),
         "pending": service("deploy: {placement: {constraints: [node.labels.later == yes]}}"),
@@ -297,7 +305,7 @@ def test_a_looping_migration_becomes_a_job_and_a_failed_one_leaves_the_old_relea
     assert site.plan("shop")["migrate"]["action"] == "replace"
     serving = site.tasks("shop")["web"]
     assert "shop_migrate: succeeded" in site.laptop.must(site.command("shop"))
-    assert len(site.server.sh(runs).split()) == 1
+    assert site.services("shop")["migrate"]["Spec"]["Mode"] == {"Replicated": {"Replicas": 0}}
 
     write("two", "echo no such column; exit 1")
     said = site.laptop.type(site.command("shop"))

@@ -125,7 +125,10 @@ configs:
   site: {file: content, template_driver: golang}
   named: {file: content, name: a.conf}
 """
-_NEEDED_KEYS = ("image", "type", "source", "target", "soft", "hard", "disable", "spread", "mode")
+_NEEDED_KEYS = (
+    *("image", "type", "source", "target", "soft", "hard", "disable", "spread", "mode"),
+    "default",  # we refuse ports without a network that is not internal
+)
 _DURATIONS = ("0s", "1ms", "1.5s", "90s", "1h1m", "0.25h")
 _OTHER_VALUES = {
     **dict.fromkeys(("delay", "monitor", "window", "interval", "stop_grace_period"), _DURATIONS),
