@@ -82,7 +82,8 @@ def test_the_same_file_restarts_nothing(owner):
 
 FAILURES = {
     "rollback": ("WEB='echo no such setting; exit 7'", "rolled back", "no such setting"),
-    "bad-image": ("IMAGE=box:absent ACTION=pause", "is paused", "box:absent"),
+    "bad-image": ("IMAGE=box:absent", "was not changed", "no node has the image box:absent"),
+    "pause": ("WEB='exec /absent' ACTION=pause", "is paused", "/absent"),
     "failed-job": ("JOB='echo no such column; exit 1'", "job has failed", "no such column"),
 }
 
@@ -96,12 +97,12 @@ def test_a_failure_is_reported_with_its_cause(owner, failure):
 
 
 def test_a_new_service_that_cannot_start_is_reported(owner):
-    text = "services: {one: {image: 'box:absent', deploy: {endpoint_mode: dnsrr}}}"
+    keys = f"image: '{cluster.BOX_IMAGE}', entrypoint: /absent, deploy: {{endpoint_mode: dnsrr}}"
+    text = f"services: {{one: {{{keys}}}}}"
     said = owner.laptop.type(f'echo "{text}" > x.yaml; nodeagent deploy demo x.yaml --name x')
     owner["server1"].sh("docker stack rm x")
     assert said.endswith("exit 3")
-    # The second text is that of containerd's image store.
-    assert re.search(r"x_one: (No such image: |failed to resolve reference \S+/)box:absent", said)
+    assert re.search(r"x_one: .*/absent", said)
 
 
 def test_a_correct_deployment_follows_and_a_changed_secret_arrives(owner):
