@@ -43,7 +43,7 @@ def run_when_possible(probes: Probes, files: Files, clock: Clock) -> SelfTest:
     This waits for another run, and for an Engine that is restarting.
     """
     probes.timeout_factor = TIMEOUT_FACTOR
-    failure = HostError("test", "a container", "another self-test has not ended")
+    failure = HostError("start", "the self-test", "another one has not ended")
     for _ in polling.attempts(clock, interval_s=LOCK_INTERVAL_S, timeout_s=WAIT_S):
         try:
             with files.try_lock(paths.SELF_TEST_LOCK) as is_ours:
@@ -67,7 +67,7 @@ def find_causes(facts: Facts) -> list[Finding]:
     tested = diagnose.diagnose(facts, only=TESTED)
     if not tested.count("fail", "warn"):
         if tested.count("unknown", "converging", "skipped", "crash") and not tested.count("muted"):
-            raise HostError("test", "a container", "the node is changing, or too busy")
+            raise HostError("finish", "the self-test", "the node is changing, or too busy")
         return []
     results = diagnose.diagnose(facts, only=CAUSES).results
     if any(each.status == "muted" and "use.network" in _explained_by(each) for each in results):
