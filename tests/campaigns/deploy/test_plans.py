@@ -161,13 +161,13 @@ def test_seeded_edits_restart_exactly_the_announced_tasks(site):
     """Each service gets its own edit first. Then edits are added and undone at random."""
     for name in ("a.conf", "b.conf"):
         (site.laptop.home / name).write_text(name)
-    edits, version = dict(EDITS), int(site.ask_engine("/version")["Version"].partition(".")[0])
+    version = int(site.ask_engine("/version")["Version"].partition(".")[0])
     for since, text in NEWER_KEYS.items():
-        if version >= since:
-            edits[f"since-{since}"] = ("", text, True)
-        else:
+        if version < since:
             site.write("edits", {"newer": service(text)})
             site.refused("edits", f"needs Docker {since}.0")
+    newer = ", ".join(text for since, text in NEWER_KEYS.items() if version >= since)
+    edits = EDITS | {"newer": ("", newer, bool(newer))}
     made: dict[str, dict[str, bool]] = {key: {key: False} for key in edits}
 
     def deploy():
@@ -188,7 +188,9 @@ def test_seeded_edits_restart_exactly_the_announced_tasks(site):
         draw = random.Random(seed)
         for own in made.values():
             for name in draw.choices(list(edits), weights, k=2):
-                own[name] = not own.get(name)
+                names = {name, *own}
+                if "host" not in names or not names & {"network", "alias"}:  # Compose refuses that
+                    own[name] = not own.get(name)
         deploy()
     site.assert_unchanged("edits")
 
