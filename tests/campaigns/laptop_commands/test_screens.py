@@ -22,6 +22,7 @@ from tests.lab.faults.trials.limits import FILLS_SHM
 from tests.lab.rig import images
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import BRIDGE, Lab, Machine
+from tests.lab.scenarios.volumes import wait_forgotten
 from tests.lab.standins import repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
@@ -269,6 +270,9 @@ def test_drain_and_remove(site: Site) -> None:
     site.type("nodeagent drain demo worker1", Exit.BLOCKED)
     site.type("nodeagent remove demo worker1", Exit.BLOCKED)
     server.sh("docker service rm shop_db")
+    remove = "docker volume rm shop_data"
+    wait_until(lambda: "shop_data" in worker.sh(remove, check=False), 90, "its volume's removal")
+    wait_forgotten(server, "worker1", "shop_data")
     site.type("nodeagent remove demo server1", Exit.BLOCKED)
     site.type("nodeagent remove demo worker1", Exit.BLOCKED, answer="n")
     site.type("nodeagent remove demo worker1", answer="y")

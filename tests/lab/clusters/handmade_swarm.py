@@ -55,10 +55,11 @@ class Handmade:
         self[name].sh(command, timeout_s=60)
 
     def containers(self) -> dict[str, Any]:
-        """Since when each Engine runs, and each of its containers."""
+        """Since when each Engine runs, and each of its containers but the self-test's."""
         script = (
             "systemctl show -P InvocationID docker\n"
-            "docker ps -q | xargs -r docker inspect -f '{{.Name}} {{.State.StartedAt}}' | sort"
+            "docker ps --format {{.Names}} | grep -v ^nodeagent-probe- |"
+            "xargs -r docker inspect -f '{{.Name}} {{.State.StartedAt}}' | sort"
         )
         return {name: machine.sh(script) for name, machine in self.machines.items()}
 
