@@ -93,7 +93,7 @@ def test_bootstrap_neither_joins_nor_duplicates_a_cluster_by_mistake(owner: Owne
     twin.sh("hostnamectl set-hostname elm")
     add = owner.refused("nodeagent bootstrap staging more.txt").rpartition("at a time: ")[2]
     assert "join the running cluster demo" in owner.must(f"{add} --open --plan")
-    alder.sh("systemctl stop ssh.socket; systemctl stop ssh")
+    alder.sh("systemctl stop ssh.socket; systemctl stop ssh; pkill sshd || :")  # shared connections
     said = owner.refused("nodeagent bootstrap demo more.txt --open")
     assert "alder cannot be reached" in said
     said = owner.must("nodeagent bootstrap demo more.txt --open --plan --destroyed")
