@@ -31,7 +31,7 @@ def decisions(plan: Plan) -> list[str]:
     """
     services = []
     for change in plan.services:
-        if change.differences:
+        if change.differences or change.action == "unchanged":
             services.append(replace(change, restarted=(), kept=(), reason=""))
         else:
             services.append(change)
