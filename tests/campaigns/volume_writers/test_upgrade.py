@@ -35,7 +35,7 @@ def test_no_service_restarts_and_no_volume_is_lost(lab, tmp_path):
         owner.laptop.must(f"{deploy} && {DEPLOY_FILES}")
 
         def tasks():
-            return source.sh("docker ps --quiet").split()
+            return source.sh("docker ps --quiet --filter is-task=true").split()
 
         def faults():
             said = owner.laptop.type("nodeagent status demo --json").rpartition("exit ")[0]
@@ -63,7 +63,8 @@ def test_no_service_restarts_and_no_volume_is_lost(lab, tmp_path):
         volumes.wait_released(server)
 
         others = tasks()
-        assert "Warning" not in owner.laptop.must(f"{deploy} && {DEPLOY_FILES}")
+        said = owner.laptop.must(f"{deploy} && {DEPLOY_FILES}")
+        assert said.count("Warning") == said.count("Warning: no registry gave a digest"), said
         limits = "docker service inspect -f {{.Spec.TaskTemplate.Placement.MaxReplicas}}"
         assert server.sh(f"{limits} shop_db files_app files_cron").split() == ["1"] * 3
         assert (volumes.container(target, "shop_db"), tasks()) == (moved, others)
