@@ -44,7 +44,7 @@ class ReleaseRecorder:
         contents = [(content, UNFINISHED)]
         if running := self._first_release(history, plan):
             contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
-        if error := self.changes.send(history.additions(contents), []).error:
+        if error := self.changes.send(history.additions(contents, rollback_to), []).error:
             raise HostError("store a release of", self.stack, one_line(error))
         return self._without_surplus(self.read())
 

@@ -234,8 +234,13 @@ class History:
         kept = [each for each in self.releases if each not in self.surplus]
         return used_files([service for each in kept for service in each.content.swarm_services])
 
-    def additions(self, contents: Sequence[tuple[Content, str]]) -> list[ObjectRequest]:
-        """Return the requests that store these as the next releases, each with its result."""
+    def additions(
+        self, contents: Sequence[tuple[Content, str]], rollback_to: Release | None = None
+    ) -> list[ObjectRequest]:
+        """Return the requests that store these as the next releases, each with its result.
+
+        A rollback does not run what has finished in its release, and so has to inherit that list.
+        """
         prefix = self.stack
         if len(prefix) > _MAX_PREFIX:
             prefix = f"{prefix[:_MAX_PREFIX]}.{hashlib.sha256(prefix.encode()).hexdigest()[:6]}"
@@ -243,6 +248,8 @@ class History:
         for number, (content, result) in enumerate(contents, self.last_number + 1):
             name = f"{prefix}.release-{number}"
             labels = {STACK_LABEL: self.stack, RELEASE_LABEL: str(number), RESULT_LABEL: result}
+            if rollback_to and any(rollback_to.finished):
+                labels[FINISHED_LABEL] = ",".join(rollback_to.finished)
             body = {
                 "Name": name,
                 "Labels": labels,

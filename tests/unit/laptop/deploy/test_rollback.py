@@ -171,6 +171,17 @@ def test_a_rollback_does_not_run_a_finished_service_even_if_it_was_removed(shop)
     assert (shop.image, shop.runs.count("shop_seed")) == ("shop:1", 1)
 
 
+def test_a_rollback_to_a_rollback_does_not_run_a_finished_service(shop):
+    stack = "services: {web: {image: 'shop:1'}, seed: {image: once, restart: 'no'}}"
+    shop.deploy(stack)
+    for _ in range(2):
+        with pytest.raises(RefusedError):
+            shop.deploy(stack.replace("once", "broken"))
+        runs = list(shop.runs)
+        shop.roll_back()
+        assert shop.runs == runs
+
+
 def test_five_releases_are_kept_with_their_secrets_and_always_the_last_good_one(shop):
     shop.release(*range(1, 7))
     removed = [change for [change, *_] in shop.changes if change.startswith("secret rm")]
