@@ -250,7 +250,7 @@ class Maintenance:
             self._clean_up_after_error(outage, error)
             raise
         if is_leaving:
-            self._wait_for_services(awaited, context)
+            self._wait_for_services(awaited, context, removed=outage.machine)
 
     def forget(self, *nodes: str) -> None:
         """Release a lock that an earlier command has kept for a node with nothing left to do.
@@ -478,13 +478,21 @@ class Maintenance:
     # -- Services
 
     def _wait_for_services(
-        self, ids: Collection[str], context: str, patience_s: float = PATIENCE_S
+        self,
+        ids: Collection[str],
+        context: str,
+        patience_s: float = PATIENCE_S,
+        removed: Target | None = None,
     ) -> None:
-        """Wait for these services, except those that the owner has since left without a node."""
+        """Wait for these services, except those that the owner has since left without a node.
+
+        The Swarm may still list the `removed` machine as drained, but that drain was ours.
+        """
         if not ids:
             return
         listing, _ = self.services.read()
-        withdrawn = self._withdrawn_nodes(listing.nodes)
+        nodes = [n for n in listing.nodes if not removed or self.cluster.machine_of(n) != removed]
+        withdrawn = self._withdrawn_nodes(nodes)
         awaited = set(ids)
         for service in listing.services:
             needed = _needed_nodes(service, listing.nodes, withdrawn)

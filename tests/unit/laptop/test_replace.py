@@ -227,6 +227,14 @@ def test_a_node_is_reported_as_removed_once_its_name_is_free(laptop: Laptop) -> 
     assert laptop.model.departed == []
 
 
+@pytest.mark.parametrize("removal_delay", [0, 20])
+def test_remove_fails_if_a_service_has_needed_the_node(laptop: Laptop, removal_delay: int) -> None:
+    laptop.model.removal_delay = removal_delay
+    laptop.model.services.append(Service("cache", "elm", has_data=False, is_pinned=True))
+    said = typed("remove elm --force", Exit.BLOCKED)
+    assert "elm is removed, but these services are not up:" in said
+
+
 def test_remove_fails_if_the_servers_keep_the_node(laptop: Laptop) -> None:
     laptop.model.removal_delay = 1000
     assert "the servers have not removed it yet" in typed("remove elm", Exit.WAITING)
