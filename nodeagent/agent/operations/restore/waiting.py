@@ -230,8 +230,7 @@ def until_up(
         say(one_line(f"Not started in this rehearsal: {', '.join(sorted(blocked))}"))
         names -= blocked
     named = [each for each in swarm.services if each.name in names]
-    began_at = min((each.at for each in restores), default=0.0)
-    awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, began_at)}
+    awaited = {each.id: each.name for each in named if _is_awaited(swarm, each, restores)}
     left = wait_until_up(
         lambda: (SwarmListing.read(host), host.clock.now()),
         awaited,
@@ -246,11 +245,22 @@ def until_up(
         say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
-def _is_awaited(swarm: SwarmListing, service: SwarmService, began_at: float) -> bool:
-    """A service whose one run had failed before the restore began is not started again."""
+def _is_awaited(
+    swarm: SwarmListing, service: SwarmService, restores: Sequence[VolumeRestore]
+) -> bool:
+    """A service is not started again if its one run has failed before its data was exchanged.
+
+    That was before the restore began, or on the node that a move has left.
+    """
     if service.is_job or service.is_one_off or jobs.has_done_its_work(swarm, service):
         return False
-    has_ended_earlier = all(task.updated_at < began_at for task in swarm.tasks_of(service))
+    began_at = min((each.at for each in restores), default=0.0)
+    sources = {each.source for each in restores if each.is_move}
+    has_ended_earlier = all(
+        task.updated_at < began_at
+        or (task.state == "failed" and swarm.node_of(task).name in sources)
+        for task in swarm.tasks_of(service)
+    )
     return not (has_ended_earlier and jobs.is_left_alone(swarm, service))
 
 
