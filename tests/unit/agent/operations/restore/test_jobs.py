@@ -107,10 +107,15 @@ def test_a_service_that_was_retired_with_its_hold_loses_the_hold():
     assert (sent.is_retired, holds.is_held(sent)) == (True, False)
 
 
-@pytest.mark.parametrize(("age_s", "is_awaited"), [(600, False), (10, True)])
-def test_a_failed_run_fails_a_restore_only_if_it_is_later(age_s, is_awaited):
+@pytest.mark.parametrize(
+    ("age_s", "source", "is_awaited"),
+    [(600, "", False), (10, "", True), (10, "other", True), (10, "worker", False)],
+)
+def test_a_failed_run_counts_only_after_a_restore_or_a_move(age_s, source, is_awaited):
     swarm = state_of(service(**ONCE), task("failed", age_s)).swarm
-    assert waiting._is_awaited(swarm, swarm.services[0], NOW - 60) == is_awaited
+    restore = VolumeRestore("1", NOW - 60, (WantedVolume("data", {}),), ("web",))
+    restore = replace(restore, source=source, is_move=bool(source))
+    assert waiting._is_awaited(swarm, swarm.services[0], [restore]) == is_awaited
 
 
 def test_a_drain_does_not_move_a_running_job():
