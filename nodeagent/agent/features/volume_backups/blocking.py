@@ -89,16 +89,18 @@ def _release(host: Host, engine: VolumeEngine, name: str, blocked: Blocked) -> N
         return
     place = Path(blocked.place)
     empty = _with_suffix(place, EMPTY_SUFFIX)
-    if is_blocked(place) and not is_set_aside(place):
+    # Remove our own volume while it is blocked, or it would pass for a copy of the real one.
+    has_nothing = {*host.files.names(place.parent)} <= {place.name, empty.name}  # nor a download
+    has_link = is_blocked(place) and not is_set_aside(place)
+    if blocked.is_created and has_nothing and directories.is_empty(empty if has_link else place):
+        with contextlib.suppress(HostError):  # the Engine may be off
+            engine.remove_volume(name)
+    if has_link:
         host.files.remove(place)
     if host.files.exists(place) or is_set_aside(place):
         host.files.remove_tree(empty)
     else:
         host.files.move(empty, place)
-    has_nothing = directories.is_empty(place) and not host.files.names(place.parent)[1:]
-    if blocked.is_created and has_nothing:  # not even a download
-        with contextlib.suppress(HostError):  # the Engine may be off
-            engine.remove_volume(name)
 
 
 # -- Helpers shared with restores
