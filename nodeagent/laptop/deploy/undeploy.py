@@ -37,6 +37,7 @@ from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import Claim, DataLock
+from nodeagent.shared.volumes.problems import command_to_remove_copy
 
 if TYPE_CHECKING:
     from nodeagent.shared.reports.backup_list import BackupListing
@@ -113,6 +114,8 @@ class Undeployment:
             key.startswith(self._keys.repository("")) for key in locations.entries
         )
         has_storage = has_repositories or bool(self.directory.storage_address())
+        if has_storage:
+            self._refuse_stray_copies(locations, removal)
         return _Survey(seen, history, removal, has_storage)
 
     def _refuse(self, reason: str, *advice: str) -> NoReturn:
@@ -130,6 +133,24 @@ class Undeployment:
                     f"{node.name}, which cannot be reached. Start that node, or keep the volumes:\n"
                     f"  {shell_command('nodeagent', 'undeploy', self.directory.path, self.stack)}"
                 )
+
+    def _refuse_stray_copies(self, locations: Locations, removal: Removal) -> None:
+        """Such a copy cannot get its last backup, and the next deployment would take it as live."""
+        strays = [
+            each
+            for each in removal.removed_volumes
+            if each.needs_backup and each.node in (n.name for n in locations.strays_of(each.name))
+        ]
+        if strays:
+            ssh = partial(shell_command, "nodeagent", "ssh", self.directory.path)
+            self._refuse(
+                f"{strays[0].node} has a stray copy of {strays[0].name}, which is not backed up",
+                "Copy any files that you need from it, and then remove it:",
+                *(
+                    f"  {ssh(each.node, '--', 'sh', '-c', command_to_remove_copy(each.name))}"
+                    for each in strays
+                ),
+            )
 
     def _print(self, survey: _Survey) -> None:
         for line in survey.removal.lines():

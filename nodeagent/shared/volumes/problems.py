@@ -331,14 +331,19 @@ def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | Non
     return DataProblem("ambiguous", service.name, volumes, message, notes=tuple(notes))
 
 
+def command_to_remove_copy(volume: str) -> str:
+    """Return a command line that removes a node's copy, with the ended tasks that still have it."""
+    filters = ("-f", f"volume={volume}", "-f", "label=com.docker.swarm.task")
+    tasks = shell_command("docker", "ps", "-aq", *filters)
+    return f"{tasks} | xargs -r docker rm; {shell_command('docker', 'volume', 'rm', volume)}"
+
+
 def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
     """Yield stray copies only while the live copy is available: they may be all that is left."""
     homes = locations.nodes_of(volume)
     if not homes or not all(volume in (locations.reported_volumes(each) or ()) for each in homes):
         return
-    filters = ("-f", f"volume={volume}", "-f", "label=com.docker.swarm.task")
-    tasks = shell_command("docker", "ps", "-aq", *filters)
-    command = f"{tasks} | xargs -r docker rm; {shell_command('docker', 'volume', 'rm', volume)}"
+    command = command_to_remove_copy(volume)
     for node in locations.strays_of(volume):
         if volume in (locations.reported_volumes(node) or ()):
             live = _names([each.name for each in homes])

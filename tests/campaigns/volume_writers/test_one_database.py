@@ -223,3 +223,13 @@ def test_removing_a_stack_with_its_volume_and_deploying_it_at_once_is_not_a_loss
     owner.laptop.must(shop.write(owner))
     owner.laptop.must(shop.write(owner))
     assert data_faults(owner) == []
+
+
+def test_undeploy_changes_nothing_until_a_stray_copy_is_removed(owner):
+    server, undeploy = owner["server1"], "nodeagent undeploy demo shop --volumes --yes"
+    server.sh(f"docker run --rm {MOUNT} {cluster.BOX_IMAGE} touch /var/lib/postgresql/data/row")
+    [removal] = owner.refused(undeploy)
+    assert server.sh("docker service ls -qf name=shop_db")
+    owner.laptop.must(f"{removal} && {undeploy}")
+    for machine in owner.machines.values():
+        assert "shop_database" not in machine.sh("docker volume ls")

@@ -387,6 +387,11 @@ class History:
         self.must(f"nodeagent move demo blog_db {self.other_node('blog_posts')}")
         cluster.rounds(3)
         [removal] = self.type("nodeagent undeploy demo blog --volumes")
+        if "has a stray copy" in str(removal.error):
+            assert "blog_db" in swarm.services
+            for command in removal.printed_commands:
+                cluster.engines[command.split()[3]].remove_volume("blog_posts")
+            [removal] = self.type(removal.command)
         assert removal.error is None or "has no stack blog" in str(removal.error)
         assert ("blog_db" in swarm.services, swarm.releases.of("blog")) == (False, [])
         assert not any(
