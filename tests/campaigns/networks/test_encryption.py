@@ -169,7 +169,6 @@ def test_push_switches_nothing_while_packets_are_dropped_and_then_loses_no_reque
         assert "worker1 do not reach server1 through the tunnel on UDP port 4789" in said
         assert said.endswith("exit 3")
         assert site.is_word_on_wire()
-        print(site.worker.sh("nodeagent diagnose", check=False))
         wait_said(site.worker, "nodeagent diagnose", "worker1 drops the packets that come out")
         [interface] = re.findall(r"accept the packets of the interface ([\w-]+)", said)
         for node in nodes:
@@ -184,7 +183,7 @@ def test_push_switches_nothing_while_packets_are_dropped_and_then_loses_no_reque
     admit_by_interface(site.worker)  # D5: again without the tunnel, now that it is in use
     finding = finding_with(site.worker, "host.net.firewall", "udp 4789 in WireGuard's tunnel")
     for node in nodes:
-        assert "provider" not in node.sh("nodeagent diagnose", check=False)
+        assert "provider" not in node.sh("nodeagent diagnose", check=False, timeout_s=TIMEOUT_S)
     site.worker.sh("\n".join(finding["fix"]))
     site.wait_answers()
     for node in nodes:
