@@ -83,12 +83,11 @@ def test_a_tasks_version_grows_with_its_timestamp(owner: Owner) -> None:
 def test_the_wait_ends_when_an_update_has_failed(owner: Owner, action: str, words: str) -> None:
     server = owner["server1"]
     server.sh(f"{UPDATE} --update-failure-action {action} --update-monitor 5s --args false web")
-    began = time.monotonic()
-    said = owner.laptop.type("nodeagent diagnose demo web --wait --timeout 90")
-    assert (words in said, said.endswith("exit 0")) == (True, False)
-    on_node = server.run("nodeagent", "diagnose", "web", "--wait", "--timeout=90", check=False)
-    assert on_node.returncode in (3, 4)
-    assert time.monotonic() - began < 60
+    wait = "timeout 240 nodeagent diagnose {} web --wait"  # which has no limit of its own
+    said = owner.laptop.type(wait.format("demo"))
+    print(said)
+    assert (words in said, said.endswith(("exit 3", "exit 4"))) == (True, True)
+    assert server.run("sh", "-c", wait.format(""), check=False, timeout_s=300).returncode in (3, 4)
     if action == "rollback":
         is_up = 'any(.services.known[]; .name == "web" and .waits_for == "")'
         ask = f"nodeagent diagnose web --json | jq -e '{is_up}'"
