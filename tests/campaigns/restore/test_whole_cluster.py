@@ -49,7 +49,8 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
 
 def digests(directory: Path) -> dict[Path, str]:
     files = [each for each in directory.rglob("*") if each.is_file()]
-    own = [each for each in files if "rehearsal" not in each.parts and each.name != "known_hosts"]
+    of_rehearsal = {"rehearsal", "known_hosts", ".dockerignore"}  # the last one hides its keys
+    own = [each for each in files if of_rehearsal.isdisjoint(each.parts)]
     return {each: hashlib.sha256(each.read_bytes()).hexdigest() for each in own}
 
 
