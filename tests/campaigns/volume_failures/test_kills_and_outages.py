@@ -65,6 +65,7 @@ def node(site: Node) -> Iterator[Node]:
     site.sh(
         f"{volumes.CREATE} --name notes --restart-delay 1s --mount src=notes,dst=/data --publish "
         "mode=host,published=8080,target=80 --health-cmd true --health-interval 1s "
+        "--label nodeagent.backup.binds=false "  # the phases count the calls for one volume
         f"--mount type=bind,src=/srv/notes,dst=/flags {cluster.BOX_IMAGE} sh /flags/run"
     )
     container(site.machine, "notes")
