@@ -225,10 +225,14 @@ def test_without_room_a_backup_says_so_and_a_restore_changes_nothing(node: Node)
     node.sh("docker service scale --detach notes=0")
     wait_until(lambda: not node.sh("docker ps --quiet"), 60, "the task to end")
     volume = DATA.removesuffix("/_data")
-    node.sh(f"mount -t tmpfs -o size=1044m none {volume}; mkdir {DATA}; echo own >{DATA}/file")
+    node.sh(
+        "mount -t tmpfs -o size=1044m none /mnt; mkdir /mnt/_data; echo own >/mnt/_data/file; "
+        f"cp {volume}/nodeagent-identity /mnt; mount --bind /mnt {volume}; umount /mnt"
+    )
+    before = node.sh(f"find {volume}")
     try:
         refusal = node.sh("nodeagent restore volume/notes --yes 2>&1", check=False)
         assert "MiB more in" in " ".join(refusal.split())
-        assert node.sh(f"find {volume} -mindepth 1").split() == [DATA, f"{DATA}/file"]
+        assert (node.sh(f"find {volume}"), node.sh(f"cat {DATA}/file")) == (before, "own")
     finally:
         node.sh(f"umount {volume}")
