@@ -36,7 +36,7 @@ POLL_BACKOFF_FACTOR = 10  # the pause is at least this many times the duration o
 MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
-NO_WATCHDOG_TIMEOUT_S = 180  # systemctl's own timeout for a reload
+NO_WATCHDOG_TIMEOUT_S = 180  # as systemctl's own for a reload; systemd ends a stop after 90 s
 SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of its own
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
@@ -234,7 +234,7 @@ class SystemdManager:
         _systemctl("disable", "--", name)
 
     def daemon_reload(self) -> None:
-        _systemctl("daemon-reload", timeout_s=_timeout_s(with_watchdog_s=START_TIMEOUT_S))
+        _systemctl("daemon-reload")
 
     def reboot(self) -> None:
         run("systemctl", "reboot")  # it does not wait
@@ -343,15 +343,15 @@ def _timeout_s(*, with_watchdog_s: float) -> float:
     """Return the timeout for a change that is slow on a busy machine.
 
     The agent has to notify its watchdog, and tries again in the next round. A command such as
-    `install` or `reset` has no next round, so it waits longer.
+    `install` or `recover` has no next round, so it waits longer.
     """
     return with_watchdog_s if "WATCHDOG_USEC" in os.environ else NO_WATCHDOG_TIMEOUT_S
 
 
-def _systemctl(*arguments: str, timeout_s: float = START_TIMEOUT_S) -> None:
+def _systemctl(*arguments: str) -> None:
     """Run a command of systemctl that changes something, wait for it, and clear the cache."""
     try:
-        run("systemctl", *arguments, timeout_s=timeout_s)
+        run("systemctl", *arguments, timeout_s=_timeout_s(with_watchdog_s=START_TIMEOUT_S))
     finally:
         _UNIT_CACHE.clear()  # the modification times may not show the change yet
 

@@ -100,6 +100,7 @@ def main() -> int:
         refusal = host.engine_program.validation_error(Path(sys.argv[2]), unit.command)
         print(json.dumps({"refusal": refusal}))
         return 0
+    os.environ["WATCHDOG_USEC"] = "60000000"  # for the agent's timeouts
     if "DEADLINE_S" in os.environ:
         engine_state.START_DEADLINE_S = systemd.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
     changes: list[str] = []

@@ -16,7 +16,7 @@ from nodeagent.agent.converge.swarm_copies import COPY_TIME_FORMAT, refuse_last_
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.acls import forget_now
 from nodeagent.core import json_text, paths, port_numbers
-from nodeagent.core.errors import HostError, UsageError
+from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import RaftPeer
@@ -37,10 +37,6 @@ class StopEngine:
     def apply(self, host: Host) -> None:
         # The socket first, or the next client would start the Engine again.
         host.systemd.stop(paths.ENGINE_SOCKET_UNIT)
-        # The Engine may take longer than one call waits (50 s), but not longer than two: systemd
-        # kills it after 90 s.
-        with contextlib.suppress(HostError):
-            host.systemd.stop(paths.ENGINE_UNIT)
         host.systemd.stop(paths.ENGINE_UNIT)
 
 

@@ -186,16 +186,23 @@ def test_watching_a_unit_leaves_it_the_processor(
 
 @pytest.mark.parametrize(
     "change",
-    [SystemdManager.daemon_reload, lambda systemd: systemd.execute("rm", "-rf", "/opt/nodeagent")],
-    ids=["install-reloads-beside-apt", "reset-removes-the-program-from-a-busy-disk"],
+    [
+        pytest.param(SystemdManager.daemon_reload, id="install-reloads-beside-apt"),
+        pytest.param(lambda it: it.execute("rm", "-rf", "/opt/nodeagent"), id="reset-on-busy-disk"),
+        pytest.param(lambda it: it.start("docker.service"), id="recover-starts-docker"),
+        pytest.param(lambda it: it.stop("docker.service"), id="recover-stops-docker"),
+        pytest.param(lambda it: it.restart("docker.service"), id="an-update-restarts-docker"),
+    ],
 )
 def test_only_a_watchdog_cuts_a_slow_change_short(
     change: Callable[[SystemdManager], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timeouts: list[float] = []
     monkeypatch.setattr(systemd, "run", lambda *_, timeout_s=10: timeouts.append(timeout_s))
+    monkeypatch.setattr(systemd, "_reset_failed", lambda _: None)
+    monkeypatch.setattr(SystemdManager, "unit", lambda *_: SimpleNamespace(exists=True))
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
     change(SystemdManager())
     monkeypatch.setenv("WATCHDOG_USEC", "60000000")
     change(SystemdManager())
-    assert timeouts[0] > 60 > timeouts[1]
+    assert timeouts[0] > 90 > 60 > timeouts[1]  # systemd's limit for a stop, and the watchdog's

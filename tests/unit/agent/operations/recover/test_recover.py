@@ -24,7 +24,6 @@ from nodeagent.agent.operations.recover.recover import (
 from nodeagent.agent.operations.recover.recovery_changes import (
     MakeOnlyVoter,
     MoveDataAway,
-    StopEngine,
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls
@@ -578,23 +577,6 @@ def test_an_engine_that_waits_for_a_leader_and_does_not_answer_has_lost_its_swar
     assert "Swarm: could not ask for the state of the Docker Engine: Read timed out" in lines
     run(survivor, asked(*BOTH))
     assert_recovered(world)
-
-
-def test_an_engine_that_takes_longer_to_stop_than_a_call_is_waited_for(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Else it would be started again by the next round, without a copy of its Swarm."""
-    survivor = cluster().machines["server11"]
-    stop, calls = survivor.systemd.stop, itertools.count()
-
-    def slow(name: str) -> None:
-        if name == paths.ENGINE_UNIT and next(calls) == 0:
-            raise HostError("run systemctl stop", name, "no answer in 50 s")
-        stop(name)
-
-    monkeypatch.setattr(survivor.systemd, "stop", slow)
-    StopEngine().apply(survivor.host)
-    assert not survivor.engine_is_up
 
 
 def test_another_swarm_is_not_taken_over() -> None:
