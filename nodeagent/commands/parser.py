@@ -136,7 +136,7 @@ class Parser(argparse.ArgumentParser):
 class _MainParser(Parser):
     """Lists the commands from the command table, since argparse cannot group or filter them."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:  # noqa: ARG002
         lines = [f"usage: {USAGE}", ""]
         for task, names in EVERYDAY_COMMANDS.items():
             lines += [f"{task}:", *(f"  {name:<10} {COMMANDS[name].about}" for name in names)]

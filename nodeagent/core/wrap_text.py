@@ -111,7 +111,8 @@ def _fill_indented(text: str, columns: int, first_indent: str, indent: str) -> l
 
 def _fill(message: str, width: int) -> list[str]:
     """Wrap a message, but not at hyphens, so that paths and unit names can be copied."""
-    return textwrap.wrap(message, width, break_on_hyphens=False) or [""]
+    lines = textwrap.wrap(message, width, break_on_hyphens=False) or [""]
+    return [line.rstrip() for line in lines]  # Python 3.11 can leave a space before a long word
 
 
 def terminal_size() -> os.terminal_size:

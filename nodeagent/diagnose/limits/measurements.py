@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
@@ -171,7 +171,7 @@ def ephemeral_ports(context: Context, pid: int = 0) -> Iterator[Usage]:
     allocated = counters.find_number(r"^TCP:.* alloc (\d+)", sockets)
     if not is_near(allocated + counters.find_number(r"^TCP:.* tw (\d+)", sockets), limit):
         return
-    destinations: Counter[tuple[IPv4Address, int]] = Counter()
+    destinations: Counter[tuple[IPv4Address | IPv6Address, int]] = Counter()
     for name in ("tcp", "tcp6"):
         for socket in parse_sockets(
             counters.read(context, f"{network}/{name}", counters.MAX_TABLE_BYTES)
