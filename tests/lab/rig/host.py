@@ -11,6 +11,7 @@ down, and the cgroup that the process was started in.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import json
 import os
@@ -24,6 +25,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+
+from nodeagent.machine.linux import system_calls
+
+_PIDFD_SEND_SIGNAL = 424  # on all architectures; conda-forge's Python has no function for it
 
 T = TypeVar("T")
 
@@ -203,13 +208,16 @@ class Process:
         try:
             # The pidfd comes first and the start time after it: while the pidfd is open, it
             # stands for one process, so that the signal cannot reach a later one with this pid.
-            pidfd = os.pidfd_open(self.pid)
+            pidfd = system_calls.pidfd_open(self.pid)
         except ProcessLookupError:
             return False
         try:
             if not self.alive:
                 return False
-            signal.pidfd_send_signal(pidfd, number)
+            if ctypes.CDLL(None, use_errno=True).syscall(
+                _PIDFD_SEND_SIGNAL, pidfd, number, None, 0
+            ):
+                raise OSError(ctypes.get_errno(), f"cannot send a signal to process {self.pid}")
         except ProcessLookupError:
             return False
         finally:
@@ -242,16 +250,15 @@ def spawn(*argv: str | Path, log: Path, groups: Sequence[Path] = ()) -> Process:
     if shutil.which(str(argv[0])) is None:
         raise LabError(f"{argv[0]}: not found; python -m tests.lab build installs what is missing")
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-    pid = os.posix_spawn(
-        command[0],
-        command,
+    pid = os.posix_spawnp(
+        "setsid",  # conda-forge's Python lacks the option of that name
+        ["setsid", *command],
         os.environ,
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(log), flags, 0o644),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ],
-        setsid=True,
     )
     process = Process.of(pid)
     if process is None:
