@@ -444,7 +444,7 @@ def test_half_a_copy_is_never_in_place(tmp_path: Path) -> None:
 def test_compiled_modules_need_no_compiling_where_they_are_copied_to(tmp_path: Path) -> None:
     source, target = tmp_path / "from", tmp_path / "to"
     source.mkdir()
-    (source / "module.py").write_text("print(__cached__)\n")
+    (source / "module.py").write_text("print(__spec__.cached)\n")
     LOCAL.compile(source)
     LOCAL.copy_tree(source, target)
     (compiled,) = (target / "__pycache__").iterdir()
