@@ -227,6 +227,7 @@ def test_removing_a_stack_with_its_volume_and_deploying_it_at_once_is_not_a_loss
 
 def test_undeploy_changes_nothing_until_a_stray_copy_is_removed(owner):
     server, undeploy = owner["server1"], "nodeagent undeploy demo shop --volumes --yes"
+    server.sh("docker container prune --force; docker volume rm shop_database")  # a move blocked it
     server.sh(f"docker run --rm {MOUNT} {cluster.BOX_IMAGE} touch /var/lib/postgresql/data/row")
     [removal] = owner.refused(undeploy)
     assert server.sh("docker service ls -qf name=shop_db")
