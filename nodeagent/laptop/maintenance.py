@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Literal
 
 from nodeagent.core import json_records, paths
@@ -40,7 +39,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
 from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S, shared_property
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import threads
@@ -175,19 +174,19 @@ class Maintenance:
     _earlier_ids: tuple[str, ...] | None = field(default=None, init=False)  # see `_take_lock`
     _is_leaderless: bool | None = field(default=None, init=False)  # None: not known yet
 
-    @cached_property
+    @shared_property
     def _servers(self) -> list[Target]:
         return node_state.servers_in(self.states)
 
-    @cached_property
+    @shared_property
     def consul(self) -> RemoteConsul:
         return RemoteConsul(self.cluster, list(self._servers))
 
-    @cached_property
+    @shared_property
     def services(self) -> RemoteServices:
         return RemoteServices(self.cluster, self._servers)
 
-    @cached_property
+    @shared_property
     def keys(self) -> KvKeys:
         return keys_of(self.cluster.directory.cluster_name())
 

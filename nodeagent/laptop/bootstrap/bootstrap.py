@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret, own_line
@@ -45,6 +45,7 @@ from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
 from nodeagent.laptop.ssh.inspector import SshInspector
 from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.parallel import shared_property
 from nodeagent.laptop.ssh.readiness import NotReady, StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server
@@ -118,24 +119,24 @@ class Bootstrap:
     say: Callable[[str], None]
     check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
 
-    @cached_property
+    @shared_property
     def shell(self) -> CheckedShell:
         return CheckedShell(self.client, self.directory, self.say, accepts_new_machines=True)
 
-    @cached_property
+    @shared_property
     def inspector(self) -> SshInspector:
         return SshInspector(self.shell, self.clock, self.say)
 
-    @cached_property
+    @shared_property
     def watcher(self) -> StatusWatcher:
         reword = partial(for_new_node, self.directory)
         return StatusWatcher(self.shell, self.clock, self.say, reword)
 
-    @cached_property
+    @shared_property
     def installer(self) -> SshInstaller:
         return SshInstaller(self.shell, self.clock, self.say, self.watcher)
 
-    @cached_property
+    @shared_property
     def node_files(self) -> NodeFiles:
         return NodeFiles(self.directory, self.installer, self.web, self.pki, self.clock, self.say)
 

@@ -10,7 +10,6 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from functools import cached_property
 from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from nodeagent.core import json_records, json_text
@@ -35,6 +34,7 @@ from nodeagent.laptop.ssh.parallel import (
     COMMAND_TIMEOUT_S,
     HEAD_START_S,
     in_parallel,
+    shared_property,
 )
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
@@ -66,23 +66,23 @@ class RemoteCluster:
     say: Callable[[str], None]
     say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
 
-    @cached_property
+    @shared_property
     def shell(self) -> CheckedShell:
         return CheckedShell(self.client, self.directory, self.say_aside or self.say)
 
-    @cached_property
+    @shared_property
     def inspector(self) -> SshInspector:
         from nodeagent.laptop.ssh.inspector import SshInspector
 
         return SshInspector(self.shell, self.clock, self.say)
 
-    @cached_property
+    @shared_property
     def watcher(self) -> StatusWatcher:
         from nodeagent.laptop.ssh.readiness import StatusWatcher
 
         return StatusWatcher(self.shell, self.clock, self.say)
 
-    @cached_property
+    @shared_property
     def installer(self) -> SshInstaller:
         from nodeagent.laptop.ssh.installer import SshInstaller
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from typing import TypeVar
+from functools import cached_property
+from typing import Any, TypeVar
 
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.clock import interrupt_waits_on
@@ -25,6 +26,18 @@ PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --t
 INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
 SCRIPT_TIMEOUT_S = 900.0  # longer than the timeout of `nodeagent leave`
 T = TypeVar("T")
+
+
+class shared_property(cached_property[T]):
+    """A `cached_property` of which all threads get the same value. Python 3.12 removed its lock."""
+
+    def __init__(self, function: Callable[[Any], T]) -> None:
+        super().__init__(function)
+        self._lock = threading.RLock()
+
+    def __get__(self, instance: object, owner: type | None = None) -> T:  # type: ignore[override]
+        with self._lock:
+            return super().__get__(instance, owner)
 
 
 def in_parallel(action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:

@@ -14,7 +14,6 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
-from functools import cached_property
 from typing import IO
 
 from nodeagent.core import json_records
@@ -32,6 +31,7 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import Fingerprints, has_key_fingerprint
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.parallel import shared_property
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import RemoteSession, RemoteShell
 from nodeagent.machine.ssh import remote_programs
@@ -62,17 +62,17 @@ class MachineIdentity:
         """Its host name, in the form that names a node, and safe to print."""
         return short_hostname(one_line(self.hostname[:64]))
 
-    @cached_property
+    @shared_property
     def names(self) -> set[str]:
         """Its name now, and the one that the agent has recorded, if it was renamed since."""
         return {self.name, top_level_value(self.identity_json, "hostname")} - {""}
 
-    @cached_property
+    @shared_property
     def clusters(self) -> set[str]:
         """The cluster's name in its spec, and in the agent's record, as far as they can be read."""
         return self._values_of("cluster")
 
-    @cached_property
+    @shared_property
     def has_security_off(self) -> bool:
         return bool(self._values_of("security") & {"off", "false"})
 
@@ -199,29 +199,29 @@ class CheckedShell:
 
     # -- Cached directory contents
 
-    @cached_property
+    @shared_property
     def _listed(self) -> tuple[Target, ...]:
         return self._directory.machines()
 
-    @cached_property
+    @shared_property
     def _listed_by_location(self) -> dict[tuple[str, int | None], list[Target]]:
         lines: dict[tuple[str, int | None], list[Target]] = {}
         for line in self._listed:
             lines.setdefault(line.login[1:], []).append(line)
         return lines
 
-    @cached_property
+    @shared_property
     def _recorded(self) -> Fingerprints:
         return self._directory.fingerprints()
 
-    @cached_property
+    @shared_property
     def _cluster_name(self) -> str:
         """The cluster's name; "" if cluster.yaml is unreadable, so only fingerprints count."""
         if self._recorded and self._directory.cluster_yaml().content is None:
             return ""
         return self._directory.cluster_name()
 
-    @cached_property
+    @shared_property
     def _expects_keys(self) -> bool:
         is_described = bool(self._listed and self._directory.cluster_yaml().content)
         return bool(self._recorded) or (is_described and not self._directory.has_security_off())

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
+
 import pytest
 
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.parallel import in_parallel, shared_property
 from nodeagent.machine.clock import SystemClock
 
 ONE, TWO = Target("one", "1", "127.0.0.2", "server"), Target("two", "2", "127.0.0.3", "worker")
@@ -39,3 +42,19 @@ def test_an_error_lets_the_other_calls_wait() -> None:
     with pytest.raises(LookupError):
         in_parallel(action, [ONE, TWO])
     assert outcomes == [False]
+
+
+def test_parallel_calls_share_one_value_of_a_property() -> None:
+    """Otherwise each would check its machine against the keys that only it has seen."""
+    both_inside = threading.Barrier(2)
+
+    class Cluster:
+        @shared_property
+        def shell(self) -> object:
+            with contextlib.suppress(threading.BrokenBarrierError):  # the lock keeps the other out
+                both_inside.wait(timeout=0.2)
+            return object()
+
+    cluster = Cluster()
+    first, second = in_parallel(lambda _: cluster.shell, [ONE, TWO])
+    assert first is second
