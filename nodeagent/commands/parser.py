@@ -136,6 +136,7 @@ class Parser(argparse.ArgumentParser):
 class _MainParser(Parser):
     """Lists the commands from the command table, since argparse cannot group or filter them."""
 
+    # Python 3.15 passes a formatter, which this text does not need.
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:  # noqa: ARG002
         lines = [f"usage: {USAGE}", ""]
         for task, names in EVERYDAY_COMMANDS.items():

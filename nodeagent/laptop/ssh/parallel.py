@@ -35,6 +35,7 @@ class shared_property(cached_property[T]):
         super().__init__(function)
         self._lock = threading.RLock()
 
+    # The base class also has an overload for access through the class, which nothing uses.
     def __get__(self, instance: object, owner: type | None = None) -> T:  # type: ignore[override]
         with self._lock:
             return super().__get__(instance, owner)
