@@ -329,6 +329,8 @@ class Recovery:
             RemoteConsul(self.cluster, list(situation.servers)).transact(Op("delete", key))
         if situation.lost:
             self._record_lost_servers(situation)
+        if situation.moved:
+            self._wait("a vote in Consul at its address", "survey-consul", _servers_without_vote)
         self.cluster.watcher.wait_ready(list(self.states))
         self._wait_for_gossip()
         self._write_directory(situation, rollout)
@@ -534,6 +536,20 @@ def _servers_with_stopped_consul(situation: Situation) -> list[Target]:
 
 def _servers_without_consul(situation: Situation) -> list[Target]:
     return [each for each in situation.servers if not situation.surveys[each].consul.has_leader]
+
+
+def _servers_without_vote(situation: Situation) -> list[Target]:
+    """Return the servers that have no leader in Consul, or no vote at their present address.
+
+    To correct its own address, a leader removes itself from the Raft, up to a minute after its
+    election (consul agent/consul/leader.go, `joinConsulServer`). Until then it looks ready.
+    """
+    late = []
+    for server in situation.servers:
+        consul = situation.surveys[server].consul
+        if not (consul.has_leader and situation.addresses[server] in consul.voters.values()):
+            late.append(server)
+    return late
 
 
 def _servers_without_swarm(situation: Situation) -> list[Target]:

@@ -94,13 +94,17 @@ class Owner:
 
         wait_until(is_advised, 120, "diagnose to name the command", pause_s=10)
 
-    def recover(self) -> str:
-        """Type the command that the plan ends with, and check the cluster; return both outputs."""
+    def follow_plan(self) -> str:
+        """Type the command that the plan ends with; return both outputs."""
         plan = self.laptop.must(f"{RECOVER} --plan")
         [command] = re.findall(rf"{RECOVER} .*--yes", plan)
-        said = self.laptop.must(f"time {command}")
+        return plan + self.laptop.must(f"time {command}")
+
+    def recover(self) -> str:
+        """Follow the plan, and check the cluster; return the outputs."""
+        said = self.follow_plan()
         self.assert_whole()
-        return plan + said
+        return said
 
     def assert_whole(self) -> None:
         server = self.all[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.recover.conftest import RECOVER, Owner
+from tests.lab.clusters.cluster import ask_consul
 from tests.lab.observers.membership import voters
 
 NETWORK = "/etc/systemd/network/10-host0.network"
@@ -28,7 +29,9 @@ def test_the_network_is_renumbered(owner: Owner, servers: int, settings: dict[st
     owner.wait_advised(owner["server1"])
     assert "correct `address` in demo/cluster.yaml" in owner.laptop.type(RECOVER)
     owner.laptop.must("sed -i s,10.10.0.0/24,10.10.9.0/24, demo/cluster.yaml")
-    owner.recover()
+    owner.follow_plan()
+    assert "10.10.0." not in ask_consul(owner["server1"], "operator/raft/configuration")
+    owner.assert_whole()
     assert (owner.owners_key(), owner.node_ids()) == ("kept", ids)
     assert sorted(voters(owner["server1"])) == [*owner.machines][:servers]
     assert "10.10.0." not in owner.laptop.must(

@@ -419,6 +419,34 @@ def test_the_only_server_gets_its_new_address_in_consuls_raft(
     assert is_rewritten()
 
 
+def test_it_ends_after_consuls_leader_has_corrected_its_own_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As in Consul 1.8.7: a minute after its election, it gives up its vote for 20 s to do that."""
+    site = renumbered()
+    leader = site["server1"]
+    raft = leader.consul.raft
+    old = RaftPeer(leader.consul.node_id, "server1", "10.0.0.1")
+    own_entries = [(old,)] * int(60 / recover.POLL_S) + [()] * int(20 / recover.POLL_S)
+
+    def present_raft() -> Raft:
+        found = raft()
+        if not own_entries:
+            return found
+        others = [peer for peer in found.peers if peer.id != old.id]
+        return replace(found, peers=(*own_entries[0], *others))
+
+    def pass_time() -> None:
+        make_rounds(site.world)
+        if site.world.leader():
+            del own_entries[:1]
+
+    monkeypatch.setattr(leader.consul, "raft", present_raft)
+    monkeypatch.setattr(site, "pass_time", pass_time)
+    assert site.recover(is_confirmed=True) == Exit.OK
+    assert own_entries == []
+
+
 def test_one_lost_server_of_three_is_for_remove() -> None:
     site = Site(3)
     site.lose("server3")
