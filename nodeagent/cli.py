@@ -29,7 +29,7 @@ from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser
 from nodeagent.commands.relay import find_relay
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError, own_line
+from nodeagent.core.errors import Exit, HostError, NodeagentError, NotConfirmed, own_line
 from nodeagent.machine import standard_streams
 
 __all__ = ["main", "make_parser"]
@@ -105,7 +105,7 @@ def _run(argv: Sequence[str]) -> int:
             return relay.run(arguments) if relay else int(arguments.run(arguments))
         except NodeagentError as error:
             standard_streams.interruptions.end()
-            print("nodeagent: " + str(error), file=sys.stderr)
+            print("nodeagent: " + _describe(error, argv), file=sys.stderr)
             return error.exit_code
         except KeyboardInterrupt:
             standard_streams.interruptions.end()
@@ -115,6 +115,14 @@ def _run(argv: Sequence[str]) -> int:
                     "nodeagent: interrupted. To continue, run:" + own_line(again), file=sys.stderr
                 )
             return 130  # as shells report SIGINT
+
+
+def _describe(error: NodeagentError, argv: Sequence[str]) -> str:
+    if not isinstance(error, NotConfirmed):
+        return str(error)
+    from nodeagent.machine.terminal import with_yes
+
+    return str(error) + own_line(shell_command("nodeagent", *with_yes(argv)))
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:

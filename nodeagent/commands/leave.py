@@ -17,6 +17,7 @@ from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file, seconds
 from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import HostError, SpecError
+from nodeagent.machine.terminal import confirm
 
 
 def add_to(commands: Any) -> None:
@@ -50,6 +51,8 @@ def add_to(commands: Any) -> None:
         action="store_true",
         help="leave even as the last manager, which deletes the Swarm's services and secrets",
     )
+    about = "with --drop-swarm: do not ask for confirmation"
+    parser.add_argument("--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -74,6 +77,9 @@ def run(arguments: argparse.Namespace) -> int:
     require_spec_file(arguments)
     loop = local_loop(arguments.spec, ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
+    if arguments.drop_swarm:
+        question = "On the last manager, this deletes the Swarm's services and secrets. Leave?"
+        confirm(question, is_confirmed=arguments.yes)
     last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:
         print(last_cycle.message)

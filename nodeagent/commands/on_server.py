@@ -10,16 +10,16 @@ from pathlib import Path
 
 from nodeagent.commands.cluster_argument import open_cluster
 from nodeagent.commands.messages import say
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import Exit
 from nodeagent.machine.standard_streams import interruptions
-from nodeagent.machine.terminal import can_ask, confirm
+from nodeagent.machine.terminal import CHOICES, confirm, require_yes
 
 
 def add_relay_options(parser: argparse.ArgumentParser) -> None:
     """Add the hidden options with which the user's computer relays a command to a server.
 
-    `--directory` is the cluster directory as the user typed it, and `--ask` means that the user has
-    a terminal.
+    `--directory` is the cluster directory as the user typed it, and `--ask` means that the
+    user's answer comes over SSH.
     """
     parser.add_argument(
         "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
@@ -31,8 +31,8 @@ def relay_to_server(arguments: argparse.Namespace, command: str, words: Sequence
     """Run a command on a server of the cluster in `arguments`, and return its exit code."""
     from nodeagent.laptop.relay import run_on_server
 
-    answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-    return run_on_server(open_cluster(Path(arguments.directory)), command, words, answers)
+    cluster = open_cluster(Path(arguments.directory))
+    return run_on_server(cluster, command, words, is_confirmed=arguments.yes)
 
 
 def question_for(arguments: argparse.Namespace) -> Callable[[str], None]:
@@ -48,6 +48,8 @@ def end_with_relay(arguments: argparse.Namespace) -> None:
 
 def _ask_over_ssh(question: str) -> None:
     """Ask through SSH: the user's terminal is standard input, and shows only whole lines."""
-    say(f"{question} [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise RefusedError("the answer was not yes, so nothing was changed")
+    say(question + CHOICES)
+    answer = sys.stdin.readline()
+    if not answer:  # the user's computer explains that, with the command as it was typed there
+        sys.exit(Exit.BLOCKED)
+    require_yes(answer)

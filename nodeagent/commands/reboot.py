@@ -9,7 +9,7 @@ from typing import Any
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
-from nodeagent.machine.terminal import confirm
+from nodeagent.machine.terminal import confirm_on_terminal
 
 TIMEOUT_S = 900.0  # enough for the firmware of a large machine
 
@@ -36,6 +36,6 @@ def run(arguments: argparse.Namespace) -> int:
         is_plan=arguments.plan,
         is_forced=arguments.force,
         timeout_s=arguments.timeout,
-        confirm=partial(confirm, is_confirmed=arguments.yes),
+        confirm=partial(confirm_on_terminal, is_confirmed=arguments.yes),
     )
     return reboot.run(open_cluster(arguments.directory), request)

@@ -46,7 +46,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when the server has recovered, or when only the plan was shown.
+    """Return 0 when the server has recovered, and with --plan; 3 if --yes is needed.
 
     Raises UsageError on a worker, and RefusedError where recovering would do harm or the node is
     paused.
@@ -65,8 +65,8 @@ def run(arguments: argparse.Namespace) -> int:
     copies = recovery_changes.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
     request = recover.RecoveryRequest(copies, gone_servers, arguments.rejoin)
-    recover.run(host, request, is_plan=not arguments.yes)
-    return Exit.OK
+    is_done = recover.run(host, request, is_plan=not arguments.yes)
+    return Exit.OK if is_done or arguments.plan else Exit.BLOCKED
 
 
 def _recover_over_ssh(arguments: argparse.Namespace) -> int:

@@ -35,6 +35,7 @@ class Relay(NamedTuple):
         from nodeagent.commands.secrets import confirm_forget
         from nodeagent.laptop import consul, relay
         from nodeagent.laptop.status import describe_unlisted, find_server, find_unlisted_nodes
+        from nodeagent.machine.terminal import with_yes
 
         command, words = arguments.command_name, list(self.words)
         subcommand = getattr(arguments, "of_secrets", "")
@@ -59,6 +60,7 @@ class Relay(NamedTuple):
             words.append("--cluster")
         if subcommand == "forget":  # the server has no terminal on which to ask
             confirm_forget(arguments)
+            words = words if arguments.yes else with_yes(words)
         exit_code = relay.run_on(cluster, machine, words)
         if subcommand == "rotate" and exit_code == Exit.OK:
             push = shell_command("nodeagent", "push", cluster.directory.path)

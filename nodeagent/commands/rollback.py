@@ -17,7 +17,7 @@ from nodeagent.commands.deploy import (
 )
 from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit
-from nodeagent.machine.terminal import confirm
+from nodeagent.machine.terminal import confirm_on_terminal
 
 
 def add_to(commands: Any) -> None:
@@ -79,5 +79,5 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.plan:
         deployment.preview(swarm)
     else:
-        deployment.run(swarm, partial(confirm, is_confirmed=arguments.yes))
+        deployment.run(swarm, partial(confirm_on_terminal, is_confirmed=arguments.yes))
     return Exit.OK

@@ -35,7 +35,6 @@ def add_to(commands: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when it is done or only planned, and 3 in a script without --plan or --yes."""
     from nodeagent.laptop import uninstall
 
     request = uninstall.UninstallRequest(

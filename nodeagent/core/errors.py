@@ -152,6 +152,16 @@ class RefusedError(NodeagentError):
         self.fix = fix
 
 
+class NotConfirmed(RefusedError):
+    """The command needs a confirmation, and has neither a terminal nor `--yes`.
+
+    `cli.py` appends the command as it was typed, with `--yes`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("there is no terminal on which to ask. To answer yes, run:")
+
+
 class NotRootError(NodeagentError):
     """The command needs root."""
 

@@ -9,7 +9,7 @@ from typing import IO
 
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
+from nodeagent.core.errors import Exit, HostError, NotConfirmed, RefusedError, own_line
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -23,6 +23,7 @@ from nodeagent.laptop.ssh.cluster import (
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.process.command_output import Producer, copy_output
+from nodeagent.machine.terminal import CHOICES, can_ask
 
 # $1 is the width of this computer's terminal.
 RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
@@ -74,17 +75,33 @@ def run_on_each(
 
 
 def run_on_server(
-    cluster: RemoteCluster, subcommand: str, words: Sequence[str], answers: IO[bytes] | None
+    cluster: RemoteCluster, subcommand: str, words: Sequence[str], *, is_confirmed: bool
 ) -> int:
     """Run `restore` or `move` on a server, and return its exit code.
 
-    The confirmation is read from `answers`.
+    The server always gets either `--yes` or `--ask`, because 0.7.0 would go ahead without both.
+    Raises NotConfirmed if it asks, and there is no terminal here.
     """
     server = _find_server(cluster)
-    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
     if any(word.startswith("--file=") for word in words):
         _require_restore_option(cluster, server, "KIND/NAME --file")
-    return follow_command(cluster, server, subcommand, *options, *words, stdin=answers)
+    options = [f"--directory={cluster.directory.path}", "--yes" if is_confirmed else "--ask"]
+    follow = partial(follow_command, cluster, server, subcommand, *options, *words)
+    if is_confirmed:
+        return follow()
+    if can_ask():
+        return follow(stdin=sys.stdin.buffer)
+    has_asked = False
+
+    def note_question(line: str) -> str:
+        nonlocal has_asked
+        has_asked = line.endswith(CHOICES)
+        return line.removesuffix(CHOICES)
+
+    exit_code = follow(reword=note_question)
+    if has_asked and exit_code == Exit.BLOCKED:
+        raise NotConfirmed
+    return exit_code
 
 
 def download_sender(cluster: RemoteCluster, words: Sequence[str]) -> Producer:

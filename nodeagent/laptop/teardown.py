@@ -25,7 +25,7 @@ STOP_SCRIPT = (
 )
 # The arguments are those of `reset`. The launcher is the last file that it removes.
 RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
-[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets "$@"
+[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets --yes "$@"
 """
 
 

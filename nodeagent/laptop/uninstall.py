@@ -29,7 +29,7 @@ from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.status import find_unlisted_nodes
 from nodeagent.laptop.teardown import RESET_SCRIPT, STOP_SCRIPT, run_script, save_keys
 from nodeagent.machine.network.http_download import WebFetcher
-from nodeagent.machine.terminal import can_ask, confirm
+from nodeagent.machine.terminal import confirm
 from nodeagent.shared.disruption import Disruption
 
 
@@ -45,12 +45,11 @@ class UninstallRequest:
 
 
 def run(pusher: Pusher, request: UninstallRequest) -> Exit:
-    """Print the plan, ask for confirmation, and uninstall. Without --yes, scripts get the plan."""
+    """Print the plan, ask for confirmation, and uninstall."""
     cluster = pusher.cluster
     directory = cluster.directory
     left_out = [cluster.machine(name) for name in request.left_out]
-    is_plan = request.is_plan or not (request.is_confirmed or can_ask())
-    with hold_lock(cluster, left_out, is_plan=is_plan) as lock:
+    with hold_lock(cluster, left_out, is_plan=request.is_plan) as lock:
         states = node_state.read_required_states(cluster, request.left_out)
         nodes = {machine: state for machine, state in states.items() if state.is_installed}
         if not nodes:
@@ -59,11 +58,11 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         for paragraph in describe_uninstall(cluster, nodes, is_confirmed=request.is_confirmed):
             cluster.say(paragraph)
         check(cluster, nodes, request)
-        if is_plan:
+        if request.is_plan:
             cluster.say(
                 "Nothing was changed. To do it:" + own_line(_command_to_do_it(cluster, request))
             )
-            return Exit.OK if request.is_plan else Exit.BLOCKED
+            return Exit.OK
 
         question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
         confirm(question, is_confirmed=request.is_confirmed)
@@ -83,7 +82,7 @@ def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
         words += ["--without", name]
     if request.is_forced:
         words.append("--force")
-    return shell_command("nodeagent", "uninstall", cluster.directory.path, *words, "--yes")
+    return shell_command("nodeagent", "uninstall", cluster.directory.path, *words)
 
 
 def describe_uninstall(

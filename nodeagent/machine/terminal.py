@@ -8,10 +8,11 @@ import select
 import sys
 import termios
 import tty
+from collections.abc import Sequence
 from typing import Any
 
 from nodeagent.core.control_characters import trusted
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import NotConfirmed, RefusedError
 from nodeagent.core.wrap_text import terminal_size
 from nodeagent.machine import standard_streams
 
@@ -89,20 +90,43 @@ class Screen:
 
 # -- Confirmation
 
+# Ends a question. Computers and servers of different releases recognise a relayed question by it.
+CHOICES = " [y/N]"
+
 
 def confirm(question: str, *, is_confirmed: bool) -> None:
     """Ask `question`, and raise RefusedError unless the answer is yes.
 
-    Commands call this before an irreversible change. `is_confirmed` is their flag `--yes`. Nothing
-    is asked if standard input is not a terminal, as in a script.
+    A command calls this after printing its plan, and before it deletes or replaces data.
+    `is_confirmed` is its flag `--yes`. Without a terminal, only that flag is a yes: standard input
+    is not read, and NotConfirmed is raised.
     """
-    if is_confirmed or not can_ask():
+    if is_confirmed:
         return
     sys.stdout.flush()
-    sys.stderr.write(f"{question} [y/N] ")  # standard output may go to a file
+    if not can_ask():
+        print(question, file=sys.stderr)
+        raise NotConfirmed
+    sys.stderr.write(f"{question}{CHOICES} ")  # standard output may go to a file
     sys.stderr.flush()
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    require_yes(sys.stdin.readline())
+
+
+def confirm_on_terminal(question: str, *, is_confirmed: bool) -> None:
+    """Like `confirm`, for a change that destroys nothing. A script needs no `--yes` for it."""
+    if can_ask():
+        confirm(question, is_confirmed=is_confirmed)
+
+
+def require_yes(answer: str) -> None:
+    if answer.strip().lower() not in ("y", "yes"):
         raise RefusedError("the answer was not yes, so nothing was changed")
+
+
+def with_yes(words: Sequence[str]) -> list[str]:
+    """Return a command line with `--yes` as its last option."""
+    end = words.index("--") if "--" in words else len(words)
+    return [*words[:end], "--yes", *words[end:]]
 
 
 def can_ask() -> bool:

@@ -48,7 +48,7 @@ NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and
 _IF_INSTALLED = f"[ ! -e {paths.IDENTITY} ] || "
 # An interrupted installation may have left only the staged files, and no launcher.
 _RESET_SCRIPT = f"""
-if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets; fi
+if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets --yes; fi
 rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
 rmdir {paths.STATE} 2>/dev/null || :
 """

@@ -244,7 +244,7 @@ def test_five_nodes_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_pa
         wait_swarm(first, swarm, moved=REPLICAS)
 
         for machine in five:
-            print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
+            print(machine.sh("nodeagent reset --drop-secrets --yes", timeout_s=400))
         for name in MANAGERS:
             assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
         backups.wait_stack(five, "daisy")

@@ -131,7 +131,7 @@ def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> Non
 def test_uninstall_fetches_the_keys_that_the_directory_has_lost(owner: Owner) -> None:
     keys = owner.read("secrets.json")
     (owner.laptop.home / "demo/secrets.json").unlink()
-    advice = owner.refused("nodeagent uninstall demo").rpartition("To do it: ")[2]
+    advice = owner.refused("echo y | nodeagent uninstall demo").rpartition("yes, run: ")[2]
     owner.laptop.must(advice)
     assert json.loads(owner.read("secrets.json")) == json.loads(keys)
     for machine in owner.nodes:

@@ -47,7 +47,7 @@ def test_overlays_work_with_an_mtu_of_1450_and_then_with_a_node_of_1400(lab: Lab
         server.sh(pages.printed("network.md", "kv delete"))
         wait_mtu([server, worker], 1450)
         worker.sh("systemctl disable --now nodeagent")
-        worker.sh("nodeagent reset --force", timeout_s=300)
+        worker.sh("nodeagent reset --force --yes", timeout_s=300)
         assert json.loads(worker.read(str(paths.DAEMON_JSON))) == owners
 
 

@@ -214,7 +214,7 @@ def test_the_firewall_is_reverted_whole(lab: Lab, pair: list[Machine], way: str)
         give(server, {}, "published ports are open to all")
     else:
         server.sh(f"systemctl disable --now nodeagent; systemctl stop {paths.PORTS_UNIT}")
-        server.sh("nodeagent reset --force --drop-secrets", timeout_s=300)
+        server.sh("nodeagent reset --force --drop-secrets --yes", timeout_s=300)
     assert "nodeagent" not in server.sh("nft list tables")
     assert server.sh("find /etc /run -name '*nodeagent-ports*' -o -path '*nodeagent/ports*'") == ""
     wait_until(lambda: f"{V4} 8001/tcp" in scan(lab) or Waiting("closed"), 90, "a port to answer")

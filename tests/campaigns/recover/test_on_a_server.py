@@ -252,7 +252,7 @@ def test_after_recover_a_server_that_was_only_off_rejoins(world: World) -> None:
 
     wait_until(waits, 120, "the server that was given up to miss its Swarm")
     code, said = recover(back, "--rejoin")
-    assert code == 0
+    assert code == 3
     assert "Nothing is done yet: sudo nodeagent recover --yes --rejoin" in said
     code, said = recover(back, "--yes", "--rejoin")
     assert code == 0

@@ -117,7 +117,8 @@ def test_an_interrupted_restore_gets_another_backup_as_it_advises(owner: Owner) 
     assert "Only restic was installed" in owner.laptop.must(f"{RESTORE} --plan")
     spec = cluster.inside(server, str(paths.SPEC))
     owner.laptop.type(
-        f"timeout 120 {RESTORE} & until [ -e {spec} ]; do sleep 0.5; done; sleep 5; kill $!; wait"
+        f"timeout 120 {RESTORE} --yes & "
+        f"until [ -e {spec} ]; do sleep 0.5; done; sleep 5; kill $!; wait"
     )
     resume, uninstall, start_over = owner.refused(f"{RESTORE} --at $(cat good)")
     assert "Nothing was changed" in owner.laptop.must(f"{resume} --plan")

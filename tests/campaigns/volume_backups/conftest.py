@@ -80,7 +80,7 @@ class Node:
         )
 
     def restore(self, name: str, *options: str) -> str:
-        return self.sh(f"nodeagent restore demo volume/{name} {' '.join(options)}")
+        return self.sh(f"nodeagent restore demo volume/{name} {' '.join(options)} --yes")
 
     def remove_all(self) -> None:
         """Remove all services, containers and volumes."""

@@ -57,9 +57,9 @@ def test_an_interrupted_command_that_waits_for_a_lock_ends_on_its_server_too(own
     laptop, server, source = owner.laptop, owner["server1"], owner["worker1"]
     source.sh("nodeagent pause")
     laptop.must(
-        "nodeagent move demo site_db worker2 >move 2>&1 & "
+        "nodeagent move demo site_db worker2 --yes >move 2>&1 & "
         "until grep -q copying move; do sleep 0.2; done\n"
-        "nodeagent restore demo site_db >restore 2>&1 & "
+        "nodeagent restore demo site_db --yes >restore 2>&1 & "
         "until grep -q 'move site_db worker2.*has locked' restore; do sleep 0.2; done\n"
         "kill $!; ! wait $!"
     )

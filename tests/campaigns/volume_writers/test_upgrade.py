@@ -46,7 +46,7 @@ def test_no_service_restarts_and_no_volume_is_lost(lab, tmp_path):
             before = tasks()
             target.sh("nodeagent pause")  # the move then waits for its download
             move = "nodeagent move demo shop_db worker2"
-            server.sh(f"systemd-run --collect --unit move {move}")
+            server.sh(f"systemd-run --collect --unit move {move} --yes")
             state = "nodeagent consul kv get -recurse nodeagent/demo/volumes/wanted/"
             wait_until(lambda: '"downloading"' in server.sh(state), 120, "the first copy")
             server.sh("systemctl stop move")

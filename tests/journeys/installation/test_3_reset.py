@@ -97,7 +97,7 @@ def assert_reset_leaves_nothing(lab: Lab, owned: Machine) -> None:
     kept = owned.run("nodeagent", "reset", check=False)
     assert kept.returncode == Exit.BLOCKED
     assert "nodeagent reset --drop-secrets" in kept.stderr
-    print(owned.sh("nodeagent reset --drop-secrets", timeout_s=120))
+    print(owned.sh("nodeagent reset --drop-secrets --yes", timeout_s=120))
     assert differences(before, owned.sh(TREE, timeout_s=120)) == []
     assert owned.read(str(paths.DAEMON_JSON)) == OWNERS
 

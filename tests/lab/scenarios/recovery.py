@@ -29,7 +29,7 @@ def printed_command(machine: Machine) -> str:
         if NOTHING_LEFT in said:
             return NOTHING_LEFT
         match = re.search(r"^Nothing is done yet: sudo (nodeagent recover .*)$", said, re.MULTILINE)
-        return match[1] if code == 0 and match else Waiting(said)
+        return match[1] if code == 3 and match else Waiting(said)
 
     return wait_until(command, 180, "recover to show what is to be typed")
 

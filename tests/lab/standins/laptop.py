@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,6 +17,23 @@ from tests.lab.rig.lab import Lab
 #: For one command. `bootstrap` of a virtual machine on a busy box takes longest.
 COMMAND_S = 1500
 PRINT_S = 240  # for a line of a command in the background
+#: The commands to whose question the owner answers yes, unless the text redirects their input.
+ANSWERED = re.compile(r"\bnodeagent (add|adopt|bootstrap|move|remove|restore|undeploy|uninstall)\b")
+
+
+@contextlib.contextmanager
+def keyboard(text: str) -> Iterator[int]:
+    """Yield standard input for a text: a terminal with one yes typed ahead, if it may ask."""
+    if not ANSWERED.search(text) or "--yes" in text:
+        yield subprocess.DEVNULL
+        return
+    ours, theirs = os.openpty()
+    try:
+        os.write(ours, b"y\n" + b"\x04" * 20)  # each later reader gets Ctrl-D, and does not hang
+        yield theirs
+    finally:
+        os.close(ours)
+        os.close(theirs)
 
 
 @dataclass
@@ -33,19 +51,23 @@ class Laptop:
         path = f"{self.home}/bin:{os.environ['PATH']}"
         nsenter = ("nsenter", f"--net={self.network or self.lab.netns_path}", "--")
         enter = host.into_groups(self.lab.make_service_groups(), *nsenter)
-        done = subprocess.run(
-            [*enter, "bash", "-c", self.typed_before + text],
-            env={**os.environ, **self.environment, "PATH": path, "COLUMNS": "80"},
-            cwd=self.home,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=COMMAND_S,
-            check=False,
-        )
-        print(f"$ {text.strip()}\n{done.stdout}")
-        return f"{done.stdout}exit {done.returncode}"
+        with keyboard(text) as stdin:
+            done = subprocess.run(
+                [*enter, "bash", "-c", self.typed_before + text],
+                env={**os.environ, **self.environment, "PATH": path, "COLUMNS": "80"},
+                cwd=self.home,
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=COMMAND_S,
+                check=False,
+            )
+        said = done.stdout
+        if stdin != subprocess.DEVNULL:
+            said = said.replace("[y/N] ", "[y/N] y\n")  # the terminal's echo
+        print(f"$ {text.strip()}\n{said}")
+        return f"{said}exit {done.returncode}"
 
     def must(self, text: str) -> str:
         """As `type`, for what must succeed."""

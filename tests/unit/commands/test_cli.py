@@ -362,6 +362,12 @@ def test_leave_says_what_it_waits_for_and_exits_with_6(
     assert printed[-1] == "waiting at leave for the System Engine to answer on its socket"
 
 
+@pytest.mark.usefixtures("machine")
+def test_a_script_drops_the_swarm_only_with_yes(capfd: Out) -> None:
+    assert main(["leave", "--drop-swarm"]) == Exit.BLOCKED
+    assert capfd.readouterr().err.endswith("run: nodeagent leave --drop-swarm --yes\n")
+
+
 def test_reset_refuses_with_a_message(machine: Machine, capfd: Out) -> None:
     machine.files.write(paths.IDENTITY, '{"role": "server"}', 0o600)
     assert main(["reset"]) == Exit.BLOCKED
@@ -369,11 +375,13 @@ def test_reset_refuses_with_a_message(machine: Machine, capfd: Out) -> None:
     machine.files.write(paths.SECRETS, '{"cluster_key": "…"}', 0o600)
     assert main(["reset", "--force"]) == Exit.BLOCKED
     assert "nodeagent reset --force --drop-secrets" in capfd.readouterr().err
+    assert main(["reset", "--force", "--drop-secrets"]) == Exit.BLOCKED
+    assert capfd.readouterr().err.endswith("run: nodeagent reset --force --drop-secrets --yes\n")
     with machine.files.try_lock(paths.AGENT_LOCK):
-        assert main(["reset", "--force", "--drop-secrets"]) == Exit.BLOCKED
+        assert main(["reset", "--force", "--drop-secrets", "--yes"]) == Exit.BLOCKED
     assert "the agent is running" in capfd.readouterr().err
     assert machine.files.exists(paths.IDENTITY)
-    assert main(["reset", "--force", "--drop-secrets"]) == Exit.OK
+    assert main(["reset", "--force", "--drop-secrets", "--yes"]) == Exit.OK
     assert not machine.files.exists(paths.STATE)
 
 

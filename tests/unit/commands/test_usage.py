@@ -197,7 +197,7 @@ RELEASED_FLAGS = {
     "going-down": "--reboot",
     "help": "--all",
     "install": "--spec --secrets --no-start",
-    "leave": "--spec --timeout --without-quorum --force --drop-swarm",
+    "leave": "--spec --timeout --without-quorum --force --drop-swarm --yes",
     "logs": "--node --unit --since --lines --follow",
     "move": "--plan --yes --directory --ask",
     "plan": "--spec --json",

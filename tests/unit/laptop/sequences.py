@@ -17,6 +17,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import yaml
@@ -33,6 +34,7 @@ from nodeagent.machine.protocols import Files
 from nodeagent.spec import editing, spec
 from tests.unit.cached_functions import cache_results
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
+from tests.unit.keyboard import Keyboard
 from tests.unit.laptop.cluster_model import (
     BAD_OPTION,
     KEYS,
@@ -492,9 +494,13 @@ class Sequencer:
 
 
 def run_command(verb: str, words: Sequence[str]) -> tuple[str, int]:
-    """Return what a command prints, and its exit code."""
+    """Return what a command prints, and its exit code. The owner answers a question with yes."""
     arguments = _parser(verb).parse_args([verb, "demo", *words])
-    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
+    with (
+        contextlib.redirect_stdout(io.StringIO()) as output,
+        contextlib.redirect_stderr(output),
+        patch("sys.stdin", Keyboard("y\n")),
+    ):
         try:
             exit_code = arguments.run(arguments)
         except NodeagentError as error:

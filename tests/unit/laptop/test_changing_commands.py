@@ -217,7 +217,7 @@ SCENARIOS = {
         needs_logins=False,
     ),
     "undeploy": Scenario(
-        "site",
+        "site --yes",
         lambda laptop: not (laptop.model.services or vars(laptop)["releases"].entries),
         with_releases,
         needs_logins=False,
@@ -227,13 +227,13 @@ SCENARIOS = {
     ),
     "add": Scenario("elm elm 10.0.0.5", is_listed("elm"), needs_logins=False),
     "remove": Scenario(
-        "cedar",
+        "cedar --yes",
         lambda laptop: not laptop["cedar"].spec and "cedar" not in laptop.read("machines.txt"),
         needs_logins=False,
     ),
     "drain": Scenario("cedar", lambda laptop: bool(laptop["cedar"].drained_by), needs_logins=False),
     "move": Scenario(
-        "db daisy", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
+        "db daisy --yes", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
     ),
     "reboot": Scenario("", lambda laptop: [laptop[name].boots for name in NAMES] == [1] * 4),
     "update": Scenario(
@@ -340,6 +340,21 @@ def test_an_interrupted_command_tells_the_truth_and_continues(verb, accident, mo
             if not terminal.has_happened:
                 break
     assert number, "it has changed nothing, so its scenario needs more"
+
+
+@pytest.mark.parametrize("verb", ["undeploy", "remove", "restore", "recover", "uninstall"])
+def test_a_script_deletes_or_replaces_data_only_with_the_printed_yes(verb, monkeypatch):
+    """The scenarios of the other commands have no --yes. test_relay.py has `move`."""
+    terminal = Terminal(verb, monkeypatch)
+    laptop, changes = terminal.laptop, []
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
+    laptop.shell.before_change = lambda _node, script: changes.append(script)
+    exit_code, said = terminal.type(terminal.command.removesuffix(" --yes"))
+    assert (exit_code, terminal.scenario.is_done(laptop)) == (3, False), said
+    assert len(changes) == (verb == "restore"), "its plan needs restic, and nothing else changes"
+    assert said.endswith(f"run: {terminal.command}\n")
+    exit_code, said = terminal.type(terminal.command)
+    assert (exit_code, terminal.scenario.is_done(laptop)) == (0, True), said
 
 
 def test_a_pipe_that_closes_during_a_drain_leaves_no_node_drained(monkeypatch):

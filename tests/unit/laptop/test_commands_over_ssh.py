@@ -164,7 +164,7 @@ def test_an_unclear_answer_is_no_crash(
         ("backup demo --now", "backup --now"),
         (
             f"restore demo secret/db --file {BACKUP}",
-            f"restore --directory=demo --file={BACKUP_PATH} secret/db",
+            f"restore --directory=demo --ask --file={BACKUP_PATH} secret/db",
         ),
     ],
 )

@@ -5,7 +5,9 @@ The relay's scripts run in a real shell here, with a script in place of the node
 
 from __future__ import annotations
 
+import argparse
 import io
+import shlex
 import stat
 import subprocess
 import sys
@@ -15,9 +17,11 @@ from typing import IO
 import pytest
 
 from nodeagent.cli import main
+from nodeagent.commands import on_server
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
+from tests.unit.keyboard import Keyboard
 from tests.unit.laptop.answering_machines import Machines, machines
 from tests.unit.laptop.test_commands_over_ssh import BACKUP
 
@@ -180,3 +184,59 @@ def test_a_download_refuses_the_options_of_a_restore(
 ) -> None:
     assert main(["restore", "demo", *options.split()]) == Exit.USAGE
     assert message in capfd.readouterr().err
+
+
+#: How `restore` and `move` of 0.7.0 ask: only with --ask, since a server has no terminal.
+ASKING_NODEAGENT = """#!/bin/sh
+echo "The plan."
+case " $* " in
+*" --ask "*) echo "Replace it? [y/N]"; read answer; [ "$answer" = y ] || exit 3 ;;
+esac
+touch ../replaced
+"""
+
+
+@pytest.mark.parametrize("line", ["move demo db worker1", "restore demo db --node worker1"])
+def test_a_server_replaces_data_for_a_script_only_with_yes(
+    server: Path, line: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (server / "nodeagent").write_text(ASKING_NODEAGENT)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
+    assert main(line.split()) == Exit.BLOCKED
+    said = capfd.readouterr()
+    assert (said.out, (server / "replaced").exists()) == ("The plan.\nReplace it?\n", False)
+    again = shlex.split(said.err.rpartition("run: nodeagent ")[2])
+    assert again == [*line.split(), "--yes"]
+    assert (main(again), (server / "replaced").exists()) == (Exit.OK, True)
+
+
+@pytest.mark.parametrize(("exit_code", "ending"), [(0, "Done."), (3, "It is refused.")])
+def test_a_server_that_does_not_ask_needs_no_yes(
+    server: Path,
+    exit_code: int,
+    ending: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    (server / "nodeagent").write_text(f"#!/bin/sh\necho {ending}; exit {exit_code}\n")
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    assert main(["restore", "demo", "secret/db"]) == exit_code
+    assert capfd.readouterr() == (f"{ending}\n", "")
+
+
+def test_a_server_that_gets_no_answer_ends_after_its_question(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    with pytest.raises(SystemExit, match="3"):
+        on_server.question_for(argparse.Namespace(ask=True))("Replace it?")
+    assert capsys.readouterr() == ("Replace it? [y/N]\n", "")
+
+
+def test_forget_passes_the_answer_on(server: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    words = ["secrets", "forget", "demo", "worker1"]
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
+    assert (main(words), (server / "command").exists()) == (Exit.BLOCKED, False)
+    monkeypatch.setattr(sys, "stdin", Keyboard("y\n"))
+    assert main(words) == Exit.OK
+    assert (server / "command").read_text() == "secrets forget worker1 --yes\n"

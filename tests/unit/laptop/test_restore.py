@@ -132,7 +132,7 @@ def test_the_plan_of_a_continued_restore_has_the_recorded_time_of_the_volumes(si
     ],
 )
 def test_another_choice_is_refused_and_both_printed_ways_work(
-    site: Site, second: list[str], taken_at: float, monkeypatch: pytest.MonkeyPatch
+    site: Site, second: list[str], taken_at: float
 ) -> None:
     interrupt(site)
     changes = []
@@ -144,9 +144,7 @@ def test_another_choice_is_refused_and_both_printed_ways_work(
     if second == AT_OLDER:  # the others are followed from the half-installed cluster
         follow(resume)
         assert restored_digest(site) == digest_of(NEWEST_AT)
-    with monkeypatch.context() as patch:  # the owner answers the question with yes
-        patch.setattr("nodeagent.laptop.uninstall.can_ask", lambda: True)
-        follow(uninstall)
+    follow(uninstall)
     follow(start_over)
     assert restored_digest(site) == digest_of(taken_at)
 

@@ -75,17 +75,20 @@ class RecoveryRequest:
     rejoin: bool = False  # join the server that has recovered, instead of continuing alone
 
 
-def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> None:
-    """Show the plan, or recover; raises UsageError on a worker."""
+def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> bool:
+    """Show the plan, or recover; return whether nothing is left to do.
+
+    Raises UsageError on a worker.
+    """
     spec = node_spec.load(host)
     if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
     say = partial(print, flush=True)
     if is_plan:
-        show_plan(spec, host, request, say)
-    else:
-        refuse_if_paused(host.files)
-        recover(spec, host, request, say, apply_change)
+        return show_plan(spec, host, request, say)
+    refuse_if_paused(host.files)
+    recover(spec, host, request, say, apply_change)
+    return True
 
 
 def evidence(state: RecoveryState) -> Iterator[str]:
@@ -126,8 +129,8 @@ def _observe_with_retries(
     raise last_error
 
 
-def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> None:
-    """Print the cluster's state and what `recover` would do, without changing anything.
+def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> bool:
+    """Print the cluster's state and what `recover` would do; return whether that is nothing.
 
     If the request lists no lost servers, all servers that do not answer are assumed to be lost.
     Raises RefusedError if `recover` would refuse.
@@ -143,7 +146,7 @@ def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) ->
     _refuse_if_blocked(plan, state)
     if plan.is_done:
         say(f"Nothing is left to do: {plan.summary}")
-        return
+        return True
 
     changes = [*plan.changes]
     is_to_lead = not request.rejoin and not state.leader
@@ -159,6 +162,7 @@ def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) ->
     if request.rejoin:
         command += " --rejoin"
     say("Nothing is done yet:" + own_line(command))
+    return False
 
 
 def _is_cluster_intact(state: RecoveryState) -> bool:

@@ -100,7 +100,7 @@ class RestorePlan:
 
     planner: VolumePlanner
     lines: Sequence[str]  # describe it to the user
-    question: str = ""  # "": it begins nothing new
+    question: str = ""  # "": it replaces no data, or only continues
     restores: Sequence[VolumeRestore] = ()  # to be recorded
     ended: Sequence[VolumeRestore] = ()  # earlier restores, which these replace
     begun: Sequence[VolumeRestore] = ()  # by an earlier run of the same command
@@ -274,7 +274,7 @@ class RestoreOperation:
             restores.append(replace(restore, source="", source_id="") if obstacle else restore)
         for move in moves:
             lines += placement.stack_file_lines(move, swarm)
-        question = f"Restore {self.request.name} in cluster {self.spec.cluster}?"
+        question = f"Restore {self.request.name} in cluster {self.spec.cluster}?" if chosen else ""
         return RestorePlan(
             planner, [*lines, *remarks], question, restores, ended, moves=moves, remarks=remarks
         )
