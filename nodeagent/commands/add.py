@@ -43,7 +43,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
     about = "replace the destroyed or rebuilt node of this name with this machine"
     parser.add_argument("--replace", action="store_true", help=about)
-    about = "with --replace: do not ask for confirmation"
+    about = "do not ask before replacing a node, or stopping the machine's containers"
     parser.add_argument("--yes", action="store_true", help=about)
 
 
@@ -61,6 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     listed = cluster.find_machine(arguments.name)
     role = listed.role if listed and arguments.replace else None
     target = _parse_target(arguments, arguments.role or role)
+    ask = partial(confirm, is_confirmed=arguments.yes)
     request = BootstrapRequest(
         directory.cluster_name(),
         (target,),
@@ -69,6 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_plan=arguments.plan,
         may_create=False,
         is_replacement=arguments.replace,
+        confirm=ask,
     )
     bootstrap = make_bootstrap(directory.path)
 
@@ -76,7 +78,6 @@ def run(arguments: argparse.Namespace) -> int:
         add_machines(bootstrap, replace(request, before_install=on_checked), lock)
 
     if arguments.replace:
-        ask = partial(confirm, is_confirmed=arguments.yes)
         replace_machine(make_pusher(cluster), ReplaceRequest(target, add, arguments.plan, ask))
     elif listed and listed.login != target.login:
         raise UsageError(

@@ -64,7 +64,8 @@ def add_to(commands: Any) -> None:
     )
     parser.add_argument("--destroyed", action="store_true", help=about)
     about = (
-        "do not ask for confirmation before starting over with a cluster that never became ready"
+        "do not ask before stopping the machines' containers, or starting over with a cluster that "
+        "never became ready"
     )
     parser.add_argument("--yes", action="store_true", help=about)
     about = "the same as MACHINES"

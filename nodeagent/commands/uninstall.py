@@ -11,10 +11,10 @@ from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
 
 WHAT_IS_DELETED = """
-This deletes the Swarm with all its services, secrets, configs and networks,
-and the backups on the nodes. It cannot be undone. Docker stays installed,
-with its images and volumes. A Swarm that you adopted keeps running, but
-nodes that were added after the adoption leave it."""
+This saves a last backup in CLUSTER/backups. It then deletes the Swarm with
+all its services, secrets, configs and networks, and the backups on the
+nodes. Docker stays installed, with its images and volumes. A Swarm that you
+adopted keeps running, but nodes that were added after the adoption leave it."""
 
 
 def add_to(commands: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -34,7 +35,7 @@ PRINT_FILE = 'exec cat "$1"'
 
 def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
     """Download a backup, by default the newest, and print its path and which key decrypts it."""
-    path = download(cluster, name or newest_name(cluster), directory)
+    path = download(cluster, name or newest_name(cluster), directory, cluster.machines)
     print(path, flush=True)
     print(renewal.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
 
@@ -82,8 +83,10 @@ def newest_name(cluster: RemoteCluster) -> str:
     return names[-1]
 
 
-def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
-    """Copy a backup into a directory, from any machine that has an intact copy; return its path.
+def download(
+    cluster: RemoteCluster, name: str, directory: Path, machines: Sequence[Target]
+) -> Path:
+    """Copy a backup into a directory, from any of `machines` with an intact copy; return its path.
 
     The end of a backup's name is the start of its SHA-256. Raises NoMachineAnswers.
     """
@@ -113,7 +116,7 @@ def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
         return name.endswith(backup_names.name_suffix(sha256))
 
     while True:
-        machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))
+        machine, _ = first_answer(check_has_copy, servers_first(machines))
         if receive_file(target, partial(write_copy, machine), is_intact):
             return target
         failures.setdefault(machine, RemoteCommandFailed(machine, "its copy has the wrong SHA-256"))

@@ -117,7 +117,7 @@ class ClusterRestore:
             if begun.sha256 and (begun.sha256, recorded) != (source.sha256, selection):
                 raise self._other_choice_error()
             self._say_plan(source, lines)
-            request = replace(self.request, source=source)
+            request = replace(self.request, source=source, confirm=self.confirm)
             if not request.is_plan:
                 self.confirm(f"Restore cluster {request.name} onto these machines?")
                 return bootstrap.run(self.bootstrap, request)

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
-from nodeagent.laptop import disruption, encryption, remove
+from nodeagent.laptop import disruption, encryption, last_backup, remove
 from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.directory import renewal
@@ -55,7 +56,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         if not nodes:
             cluster.say(f"No machine in {directory.machines_file} has nodeagent.")
             return Exit.OK
-        for paragraph in describe_uninstall(cluster, nodes, is_confirmed=request.is_confirmed):
+        for paragraph in describe_uninstall(cluster, nodes):
             cluster.say(paragraph)
         check(cluster, nodes, request)
         if request.is_plan:
@@ -67,6 +68,9 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
         confirm(question, is_confirmed=request.is_confirmed)
         save_keys(cluster, list(nodes), pusher.pki)
+        if not directory.is_rehearsal():  # which has only a copy of the real cluster's backup
+            saved = last_backup.save(cluster, nodes, pusher.pki)
+            cluster.say(_describe_backup(cluster, saved, is_adopted=bool(_adopted(nodes))))
         if _adopted(nodes):
             _undo_adoption(pusher, nodes, lock, is_forced=request.is_forced)
         else:
@@ -74,6 +78,17 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
     key = ", with the cluster's key" if renewal.are_secrets_saved(directory, pusher.pki) else ""
     cluster.say(Done(f"nodeagent is removed from all these machines. {directory.path} stays{key}."))
     return Exit.OK
+
+
+def _describe_backup(cluster: RemoteCluster, saved: Path | None, *, is_adopted: bool) -> str:
+    if saved is None:
+        return "The nodes have no backup to save."
+    directory = cluster.directory
+    machines = "FILE" if is_adopted else directory.machines_file  # those stay in their Swarm
+    restore = shell_command(
+        "nodeagent", "restore", directory.path, "--machines", machines, "--file", saved
+    )
+    return f"The last backup is saved as {saved}. To restore the cluster:" + own_line(restore)
 
 
 def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
@@ -85,14 +100,8 @@ def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
     return shell_command("nodeagent", "uninstall", cluster.directory.path, *words)
 
 
-def describe_uninstall(
-    cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_confirmed: bool
-) -> list[str]:
-    """Return paragraphs that describe what `uninstall` removes from these nodes, and what stays.
-
-    With `is_confirmed`, the removal starts immediately, so the advice to download a backup is
-    omitted.
-    """
+def describe_uninstall(cluster: RemoteCluster, states: Mapping[Target, NodeState]) -> list[str]:
+    """Return paragraphs that describe what `uninstall` removes from these nodes, and what stays."""
     names = ", ".join(machine.name for machine in states)
     name = cluster.directory.cluster_name()
     paragraphs = [f"nodeagent and Consul are removed from these nodes of cluster {name}: {names}."]
@@ -107,9 +116,11 @@ def describe_uninstall(
             "stays, with its original options, its images and its volumes."
         )
     paragraphs.append(_describe_services(cluster, states))
-    download = shell_command("nodeagent", "backup", cluster.directory.path, "--download", ".")
-    advice = "" if is_confirmed else " To keep the newest one, first run:" + own_line(download)
-    paragraphs.append("The backups on the nodes are deleted." + advice)
+    if not cluster.directory.is_rehearsal():
+        paragraphs.append(
+            f"A last backup of the cluster is saved in {last_backup.folder(cluster.directory)}, "
+            "without the data of volumes. Then the backups on the nodes are deleted."
+        )
     if unlisted := find_unlisted_nodes(cluster, node_state.servers_in(states)):
         paragraphs.append(
             f"These nodes are not in {cluster.directory.machines_file}, and keep nodeagent: "

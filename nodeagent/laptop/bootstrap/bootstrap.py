@@ -20,7 +20,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
-from nodeagent.laptop.bootstrap import containers, preflight, start_over
+from nodeagent.laptop.bootstrap import containers, own_containers, preflight, start_over
 from nodeagent.laptop.bootstrap.exposure import check_exposure
 from nodeagent.laptop.bootstrap.machine_facts import (
     FactsByName,
@@ -162,6 +162,7 @@ class Bootstrap:
                 return False
             facts = self.inspector.inspect_all(targets)
             requested_names = set(facts)
+            request = replace(request, confirm=lambda _question: None)  # that was all confirmed
         request = replace(request, targets=self._with_roles(targets, facts))
         nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
@@ -182,9 +183,12 @@ class Bootstrap:
         if running_servers:
             records.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
-        self.installer.install_all(unfinished, {})
         requested = [target for target in request.targets if target.name in requested_names]
-        self._wait_ready(request, requested)
+        stopping = own_containers.to_start(requested, facts)
+        with own_containers.started_on_failure(self.inspector, stopping):
+            self.installer.install_all(unfinished, {})
+            self._wait_ready(request, requested)
+        own_containers.start(self.inspector, stopping)
         server = as_listed((running_servers or request.servers)[0], facts)
         cluster = self.write_user_data(server)
         if request.may_create:  # `add` leaves them to `push`
@@ -224,6 +228,9 @@ class Bootstrap:
             f"The cluster has never been ready, and you have changed {', '.join(changed)}. So "
             f"{', '.join(node.name for node in nodes)} will start over, and Docker restarts there."
         )
+        own_containers.refuse_auto_removed(targets, facts)
+        for line in own_containers.describe(targets, facts):
+            self.say(line)
         if request.is_plan:
             return True
         # Consul is still listening there, so the probe cannot test its ports yet.
@@ -231,6 +238,7 @@ class Bootstrap:
         trial = replace(request, targets=self._with_roles(targets, facts), is_plan=True)
         replace(self, say=lambda _line: None)._make_nodes(trial, as_new, [])
         request.confirm("Start over?")
+        own_containers.record(self.inspector, own_containers.with_containers(nodes, facts))
         if start_over.reset_nodes(self.inspector, nodes):
             return True
         self.say("It has just formed its Swarm, so nothing starts over.")
@@ -289,6 +297,7 @@ class Bootstrap:
         preflight.check_docker(
             targets, facts, [each.address for each in running], self.directory.path
         )
+        own_containers.refuse_auto_removed(targets, facts)
         cluster: Cluster
         if server is not None:
             staged = self.node_files.from_server(as_listed(server, facts), targets)
@@ -308,11 +317,15 @@ class Bootstrap:
             )
         self._show_machines(request, facts, targets)
         self.say(self._describe_cluster(request, cluster, server))
-        for line in preflight.describe_changes(targets, facts, cluster):
+        changes = preflight.describe_changes(targets, facts, cluster)
+        for line in (*changes, *own_containers.describe(targets, facts)):
             self.say(line)
         self._check_network(request, cluster, targets, running, facts)
         if request.is_plan:
             return targets
+        if stopping := own_containers.with_containers(targets, facts):
+            request.confirm(own_containers.QUESTION)
+            own_containers.record(self.inspector, stopping)
         request.before_install()
         if server is None:
             staged = self.node_files.for_first_nodes(
@@ -322,7 +335,9 @@ class Bootstrap:
             nodes = [target for target in request.targets if facts[target.name].is_node]
             records.complete_cluster_yaml(self.directory, cluster)
             self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
-        self.node_files.install_all(targets, facts, staged, cluster)
+        stopping = own_containers.to_start(targets, facts)
+        with own_containers.started_on_failure(self.inspector, stopping):
+            self.node_files.install_all(targets, facts, staged, cluster)
         return targets
 
     def _check_network(

@@ -46,6 +46,9 @@ class DockerFacts:
     is_snap: bool = False
     is_running: bool = False
     containers: int = 0  # running containers
+    container_names: tuple[str, ...] = ()  # of those, without a Swarm's tasks; () on a Swarm's node
+    auto_removed: tuple[str, ...] = ()  # of those, the ones that were started with --rm
+    has_stopped: bool = False  # an earlier run has recorded containers, and not started them yet
     is_in_swarm: bool = False
     managers: tuple[str, ...] = ()  # the addresses of that Swarm's managers
     vxlan_port: int = 0  # that Swarm's; only a manager knows it

@@ -1,4 +1,4 @@
-"""Collects the facts that `bootstrap` and `add` need before they change a machine.
+"""Collects the facts that `bootstrap` and `add` need, and restarts a new machine's containers.
 
 It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
@@ -13,9 +13,12 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh.remote_programs import (
+    EngineRefusal,
+    ask_engine,
     ask_running_engine,
     file_size,
     has_ufw,
+    is_engine_running,
     list_interfaces,
     listening_ports,
     output_of,
@@ -26,6 +29,7 @@ _PRIVATE_ADDRESS_URL = "http://169.254.169.254/metadata/v1/interfaces/private/0/
 _DATA_ROOT = "/var/lib/docker"
 _DOCKER_SNAP = "snap.docker.dockerd.service"
 _ENGINE_PACKAGES = ("docker.io", "docker-ce", "moby-engine")
+_TASK_LABEL = "com.docker.swarm.task"
 
 
 def machine_facts() -> "dict[str, Any]":
@@ -56,6 +60,71 @@ def machine_facts() -> "dict[str, Any]":
         "is_unused": _is_unused(),
         "docker": _docker(),
     }
+
+
+def record_containers() -> None:
+    """Add the running containers to the record of those that have to be started again."""
+    running = [each["Id"] for each in _own_containers() if not each["State"]["Restarting"]]
+    ids = dict.fromkeys([*read_text(paths.STOPPED_CONTAINERS).split(), *running])
+    temporary = f"{paths.STOPPED_CONTAINERS}.part"
+    with open(temporary, "w") as file:
+        file.write("\n".join(ids))
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(temporary, paths.STOPPED_CONTAINERS)
+
+
+def start_containers() -> "dict[str, str]":
+    """Start the recorded containers; return the Engine's refusal for each, or "", by name."""
+    containers = _recorded_containers()
+    refusals = {_name_of(each): _start(each) for each in containers}
+    for each in containers:
+        if refusals[_name_of(each)]:  # it may share the network of a later container
+            refusals[_name_of(each)] = _start(each)
+    return refusals
+
+
+def container_states() -> "dict[str, str]":
+    """Return the state of each recorded container by name, such as "running" or "exited"."""
+    return {_name_of(each): each["State"]["Status"] for each in _recorded_containers()}
+
+
+def _recorded_containers() -> "list[Any]":
+    """Inspect the recorded containers, except those that the user has removed since."""
+    ids = read_text(paths.STOPPED_CONTAINERS).split()
+    if ids and not is_engine_running():  # a request to its socket would start it
+        sys.exit("Docker is not running")
+    return list(filter(None, map(_inspect, ids)))
+
+
+def _start(container: Any) -> str:
+    try:
+        if not container["State"]["Running"]:
+            ask_engine(f"/containers/{container['Id']}/start", method="POST")
+    except EngineRefusal as refusal:
+        return "" if refusal.status == 304 else refusal.message  # 304: it has just started
+    return ""
+
+
+def _own_containers() -> "list[Any]":
+    """Inspect the running containers that are not a Swarm's tasks, the oldest first."""
+    listed = ask_engine("/containers/json")
+    ids = [each["Id"] for each in listed[::-1] if _TASK_LABEL not in (each["Labels"] or {})]
+    return list(filter(None, map(_inspect, ids)))
+
+
+def _inspect(container_id: str) -> Any:
+    """Return None for a container that no longer exists."""
+    try:
+        return ask_engine(f"/containers/{container_id}/json")
+    except EngineRefusal as refusal:
+        if refusal.status != 404:
+            raise
+        return None
+
+
+def _name_of(container: Any) -> str:
+    return str(container["Name"]).lstrip("/")
 
 
 def _has_firewall() -> bool:
@@ -91,6 +160,8 @@ def _docker() -> "dict[str, Any]":
     packages = [
         name for name in _ENGINE_PACKAGES if file_size(f"/var/lib/dpkg/info/{name}.md5sums")
     ]
+    is_member = is_in_swarm and os.path.exists(paths.SPEC)
+    own = _own_containers() if info.get("ContainersRunning") and not is_member else []
     return {
         "is_installed": bool(dockerd),
         "can_be_installed": bool(shutil.which("apt-get")),
@@ -99,6 +170,9 @@ def _docker() -> "dict[str, Any]":
         "is_snap": not dockerd and os.path.exists(f"{paths.UNITS}/{_DOCKER_SNAP}"),
         "is_running": bool(info),
         "containers": info.get("ContainersRunning", 0),
+        "container_names": [_name_of(each) for each in own],
+        "auto_removed": [_name_of(each) for each in own if each["HostConfig"]["AutoRemove"]],
+        "has_stopped": os.path.exists(paths.STOPPED_CONTAINERS),
         "is_in_swarm": is_in_swarm,
         "managers": [each["Addr"].partition(":")[0] for each in swarm.get("RemoteManagers") or ()],
         "vxlan_port": (swarm.get("Cluster") or {}).get("DataPathPort", 0),

@@ -280,8 +280,8 @@ def test_drain_and_remove(site: Site) -> None:
 
 def test_uninstall(site: Site) -> None:
     screen = site.type("nodeagent uninstall demo --plan")
-    assert "    nodeagent backup demo --download ." in screen.lines
-    assert "first run" not in site.type("nodeagent uninstall demo --yes").words
+    assert "A last backup of the cluster is saved in demo/backups" in screen.words
+    assert "saved as demo/backups/demo-" in site.type("nodeagent uninstall demo --yes").words
 
 
 def test_a_blocked_bootstrap_names_the_file_to_edit(site: Site) -> None:

@@ -18,7 +18,7 @@ from typing import IO, Any
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
 from nodeagent.core.paths import RUN_NODEAGENT
-from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
+from nodeagent.laptop import disruption, last_backup, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import containers, machine_facts
 from nodeagent.laptop.directory import renewal
@@ -218,6 +218,7 @@ class Shell:
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
             readiness.STATUS_SCRIPT: lambda: node.status,
+            last_backup.LIST_SCRIPT: lambda: "",
             containers.SELF_TEST_SCRIPT: lambda: "{}",
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
@@ -278,6 +279,8 @@ class Shell:
 
     def _run_command(self, words: tuple[str, ...]) -> int:
         match words:
+            case "backup", "--now":  # test_last_backup.py has nodes that keep backups
+                return Exit.OK
             case "secrets", "forget", name:
                 [node] = [each for each in self.rebuilt.values() if each.hostname == name]
                 had_token, node.has_token = node.has_token, False

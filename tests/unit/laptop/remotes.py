@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
 from typing import IO, Any
@@ -266,6 +266,7 @@ class Rig:
     may_create: bool = True
     are_destroyed: bool = False
     path: str = "demo"
+    confirm: Callable[[str], None] = lambda _question: None
 
     @property
     def directory(self) -> ClusterDirectory:
@@ -288,6 +289,7 @@ class Rig:
                 self.may_create,
                 self.are_destroyed,
                 self.is_replacement,
+                self.confirm,
             )
         )
 
