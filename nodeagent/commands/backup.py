@@ -188,13 +188,13 @@ def _say_volumes(listing: BackupListing | None) -> None:
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> int:
-    """Return the exit code. It is 0 with JSON, in which a script can find the failures."""
+    """Return the exit code, which is 4 if the list has a failure."""
     from nodeagent.shared.reports import backup_list
 
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
-        return Exit.OK
-    _print_wrapped(backup_list.lines(listed, time.time()))
+    else:
+        _print_wrapped(backup_list.lines(listed, time.time()))
     return Exit.WARNINGS if listed.failures else Exit.OK
 
 

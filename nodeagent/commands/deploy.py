@@ -165,7 +165,9 @@ def _deploy(
     target = DeployTarget(cluster, server)
     deployment = Deployment(request, target, cluster.directory, cluster.clock, cluster.say)
     if arguments.json:
-        print(json.dumps(plan_json(deployment.plan(swarm)), indent=2))
+        plan = deployment.plan(swarm)
+        print(json.dumps(plan_json(plan), indent=2))
+        deployment.warn_of_conflicts(plan)
     elif arguments.plan:
         deployment.preview(swarm)
     elif not deployment.report_if_up(swarm, listed_at):

@@ -185,7 +185,7 @@ def run(arguments: argparse.Namespace) -> int:
             arguments.bundle, facts, took_s, only=arguments.only, with_logs=arguments.with_logs
         )
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
-            return EXIT_CODES[verdict.outcome]
+            return _exit_code(arguments, (service_verdict or verdict).outcome)
     data = _as_json(facts, verdict, took_s) if arguments.json else {}
     _print_report(arguments, verdict, service_verdict, data, took_s)
     return _exit_code(arguments, (service_verdict or verdict).outcome)

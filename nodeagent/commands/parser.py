@@ -36,8 +36,8 @@ EXIT_CODES = """\
     0  success, or ready
     1  a bug in nodeagent
     2  invalid command line
-    3  blocked or refused, or diagnose found a fault: you have to act
-    4  diagnose found no fault, but has a warning
+    3  blocked or refused, or a fault was found: you have to act
+    4  diagnose has a warning, or backup lists a failure
     5  diagnose found nothing, but could not run every check (e.g. without root)
     6  not ready yet, or an external system failed; retrying may help
    77  needs root

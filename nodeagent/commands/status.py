@@ -78,11 +78,15 @@ class _StatusSource:
     text: Callable[[Any, int], str]  # for a terminal so many columns wide
     message: Callable[[Any], str]  # in one line, without a newline
     states: Callable[[Any], Sequence[str]]  # of each node; none where nothing is known
+    has_data_fault: Callable[[Any], bool]
     poll_s: float
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all that is shown is ready, 3 when a node is blocked or paused, and else 6.
+
+    A fault of the data also gives 3, except with `--wait` for a single node, by which systemd units
+    and other commands learn that the node is ready.
 
     With `--wait`, only the final status goes to standard output. Progress goes to standard error,
     with one line for each change.
@@ -98,6 +102,8 @@ def run(arguments: argparse.Namespace) -> int:
             status = source.read()
             exit_code = _exit_code(source.states(status))
             is_last = clock.monotonic() >= deadline or _is_final(arguments, exit_code)
+            if source.has_data_fault(status):
+                exit_code = Exit.BLOCKED
             text = _render(arguments, source, status)
             if screen is not None:
                 screen.show(_with_summary_in_view(text, source.message(status)))
@@ -188,6 +194,16 @@ def _node_states(node_status: Any) -> Sequence[str]:
     return (node_status["state"],)
 
 
+def _node_has_data_fault(arguments: argparse.Namespace, node_status: Any) -> bool:
+    if arguments.wait or node_status is None:
+        return False
+    return any(step.get("code") == "data-fault" for step in node_status["steps"].values())
+
+
+def _cluster_has_data_fault(cluster_status: Any) -> bool:
+    return bool(cluster_status["data_faults"])
+
+
 def _cluster_states(cluster_status: Any) -> Sequence[str]:
     return [node["state"] for node in cluster_status["nodes"]]
 
@@ -206,6 +222,7 @@ def _node_status_source(arguments: argparse.Namespace) -> _StatusSource:
         text=partial(status_text, fix_columns=fix_columns(), with_all_steps=arguments.steps),
         message=status_line,
         states=_node_states,
+        has_data_fault=partial(_node_has_data_fault, arguments),
         poll_s=POLL_S,
     )
 
@@ -219,6 +236,7 @@ def _cluster_status_source() -> _StatusSource:
         text=cluster_table.format_table,
         message=_cluster_message,
         states=_cluster_states,
+        has_data_fault=_cluster_has_data_fault,
         poll_s=CLUSTER_POLL_S,
     )
 
@@ -230,7 +248,12 @@ def _remote_status_source(arguments: argparse.Namespace) -> _StatusSource:
     if arguments.node is None:
         reader = ClusterStatusReader(cluster)
         return _StatusSource(
-            reader.read, reader.text, _cluster_message, _cluster_states, SSH_POLL_S
+            reader.read,
+            reader.text,
+            _cluster_message,
+            _cluster_states,
+            _cluster_has_data_fault,
+            SSH_POLL_S,
         )
     node_reader = NodeStatusReader(
         cluster,
@@ -239,5 +262,10 @@ def _remote_status_source(arguments: argparse.Namespace) -> _StatusSource:
         with_all_steps=arguments.steps,
     )
     return _StatusSource(
-        node_reader.read, node_reader.text, node_reader.message, _node_states, SSH_POLL_S
+        node_reader.read,
+        node_reader.text,
+        node_reader.message,
+        _node_states,
+        partial(_node_has_data_fault, arguments),
+        SSH_POLL_S,
     )

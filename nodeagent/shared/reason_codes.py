@@ -32,6 +32,7 @@ ReasonCode = Literal[
     "engine-port-closed",
     # Of the Swarm
     "report-due",  # the node's volumes or containers have changed; nothing is wrong
+    "data-fault",  # such as a lost volume or two writers; only one server reports it
     "swarm-locked",  # by autolock, until `docker swarm unlock`
     "container-not-running",  # a container of the classic Swarm itself
 ]

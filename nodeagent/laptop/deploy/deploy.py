@@ -80,9 +80,12 @@ class Deployment:
     def preview(self, swarm: SwarmListing) -> None:
         plan = self.plan(swarm)
         self._print(plan)
+        self.warn_of_conflicts(plan)
+        self.say(f"Nothing was changed. To {self._verb}, leave out --plan.")
+
+    def warn_of_conflicts(self, plan: Plan) -> None:
         ending = [service.name for service in (*plan.volumes.removed, *plan.volumes.stopped)]
         self._say_conflicts(plan.seen.locations, ending)
-        self.say(f"Nothing was changed. To {self._verb}, leave out --plan.")
 
     def report_if_up(self, swarm: SwarmListing, listed_at: float) -> bool:
         """Report success if `run` would neither change anything nor wait; else return False.

@@ -26,7 +26,8 @@ START = (
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Step = Mapping[str, Any]  # one of its `steps`
 MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # shown on a healthy node
-FAILURE_CODES = ("step-retried", "self-test-failed")  # of steps that count as done anyway
+# Of steps that count as done anyway.
+FAILURE_CODES = ("step-retried", "self-test-failed", "data-fault")
 STATE_SYMBOLS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",

@@ -42,7 +42,7 @@ def test_failing_backup_commands_are_reported_and_cost_no_backup(site: Site) -> 
         "backups.send": "exit code 1",
     }
     wait_said(site["worker1"], "nodeagent status --cluster", "backups.send has failed")
-    assert "no database" not in site["worker1"].sh("nodeagent backup --json")
+    assert "no database" not in site["worker1"].sh("nodeagent backup --json || [ $? = 4 ]")
     wait_said(server, "nodeagent diagnose --only swarm.backups", "nodeagent backup --now")
     for command in ("backup", "status --cluster", "diagnose --only swarm.backups"):
         wait_said(server, f"nodeagent {command}", volumes)

@@ -45,8 +45,10 @@ def owner(lab, tmp_path_factory):
 
 
 def data_faults(owner):
-    said = owner.laptop.must("nodeagent status demo --json").removesuffix("exit 0")
-    return json.loads(said)["data_faults"]
+    said, _, exit_code = owner.laptop.type("nodeagent status demo --json").rpartition("exit ")
+    faults = json.loads(said)["data_faults"]
+    assert exit_code == ("3" if faults else "0"), said
+    return faults
 
 
 def wait_no_fault(owner):

@@ -135,7 +135,7 @@ def ask_for(site: Site, **keys: str) -> None:
 
 
 def listed(machine: Machine) -> dict[str, Any]:
-    listing = json.loads(machine.sh("nodeagent backup --json"))
+    listing = json.loads(machine.sh("nodeagent backup --json || [ $? = 4 ]"))
     jsonschema: Any = importlib.import_module("jsonschema")
     jsonschema.validate(listing, json.loads((pages.DOCS / "backup.schema.json").read_text()))
     return dict(listing)

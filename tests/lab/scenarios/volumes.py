@@ -98,7 +98,7 @@ class Owner:
         (self.laptop.home / "bin/nodeagent").symlink_to(cluster.release())
 
     def listed(self) -> dict[str, Any]:
-        said = self.laptop.must("nodeagent backup demo --json").removesuffix("exit 0")
+        said = self.laptop.must("nodeagent backup demo --json || [ $? = 4 ]").removesuffix("exit 0")
         return dict(json.loads(said))
 
     def stored(self, *options: str) -> dict[str, Any]:

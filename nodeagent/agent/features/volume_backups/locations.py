@@ -118,8 +118,9 @@ def _plan_records(spec: NodeSpec, cluster: MembersState, locations: Locations) -
         return change(*changes)
     if changes := list(_ask_for_identities(cluster, locations)):
         return change(*changes)
-    if notice := _notice(find_problems(locations, restore_advice.directory_name(spec))):
-        return done(notice, notice=notice)
+    problems = find_problems(locations, restore_advice.directory_name(spec))
+    if notice := _notice(problems):
+        return done(notice, notice=notice, code="data-fault" if problems[0].is_fault else "")
     return done(SUMMARY)
 
 
