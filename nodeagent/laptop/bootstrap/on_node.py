@@ -1,4 +1,4 @@
-"""Collects the facts that `bootstrap` and `add` need, and restarts a new machine's containers.
+"""Collects the facts that `bootstrap` and `add` need, and starts a machine's containers again.
 
 It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
 """
@@ -62,16 +62,10 @@ def machine_facts() -> "dict[str, Any]":
     }
 
 
-def record_containers() -> None:
-    """Add the running containers to the record of those that have to be started again."""
-    running = [each["Id"] for each in _own_containers() if not each["State"]["Restarting"]]
-    ids = dict.fromkeys([*read_text(paths.STOPPED_CONTAINERS).split(), *running])
-    temporary = f"{paths.STOPPED_CONTAINERS}.part"
-    with open(temporary, "w") as file:
-        file.write("\n".join(ids))
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, paths.STOPPED_CONTAINERS)
+def running_containers() -> "dict[str, str]":
+    """Return the ids of the containers to start again, by name; not those that keep restarting."""
+    running = [each for each in _own_containers() if not each["State"]["Restarting"]]
+    return {_name_of(each): each["Id"] for each in running}
 
 
 def start_containers() -> "dict[str, str]":
@@ -91,7 +85,7 @@ def container_states() -> "dict[str, str]":
 
 def _recorded_containers() -> "list[Any]":
     """Inspect the recorded containers, except those that the user has removed since."""
-    ids = read_text(paths.STOPPED_CONTAINERS).split()
+    ids = dict.fromkeys(read_text(paths.STOPPED_CONTAINERS).split())
     if ids and not is_engine_running():  # a request to its socket would start it
         sys.exit("Docker is not running")
     return list(filter(None, map(_inspect, ids)))

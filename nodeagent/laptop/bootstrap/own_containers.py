@@ -22,6 +22,8 @@ from nodeagent.machine import polling
 from nodeagent.machine.ssh.remote_script import script_for
 
 QUESTION = "Stop these containers while Docker restarts, and start them again?"
+# It appends, because an earlier run may have recorded containers that are stopped by now.
+RECORD_SCRIPT = f'echo "" "$@" >>{paths.STOPPED_CONTAINERS} && sync {paths.STOPPED_CONTAINERS}'
 FORGET_SCRIPT = f"rm -f {paths.STOPPED_CONTAINERS}"
 SETTLE_S = 2.0  # a container that cannot work usually exits within this time
 RESTARTING_TIMEOUT_S = 30.0  # for a container that its restart policy is restarting
@@ -58,7 +60,12 @@ def refuse_auto_removed(targets: Sequence[Target], facts: FactsByName) -> None:
 
 def record(inspector: SshInspector, targets: Sequence[Target]) -> None:
     """Record the running containers on each of these machines; raises HostError."""
-    in_parallel(lambda each: inspector.ask(each, script_for(on_node.record_containers)), targets)
+
+    def record_on(target: Target) -> None:
+        ids = _ask(inspector, target, on_node.running_containers).values()
+        inspector.shell.run(target.ssh, RECORD_SCRIPT, *ids, timeout_s=COMMAND_TIMEOUT_S)
+
+    in_parallel(record_on, targets)
 
 
 def start(inspector: SshInspector, targets: Sequence[Target]) -> None:
@@ -125,4 +132,4 @@ def _ask(inspector: SshInspector, target: Target, program: Callable[[], object])
         return {name: str(text) for name, text in json_text.parse(output).items()}
     except (ValueError, AttributeError) as error:
         cause = f"unclear answer: {output[:200]}"
-        raise HostError("start the containers of", target.name, cause) from error
+        raise HostError("ask about the containers of", target.name, cause) from error

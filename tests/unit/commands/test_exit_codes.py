@@ -13,12 +13,13 @@ from nodeagent.agent.features.volume_backups import locations
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.core.json_records import from_json
+from nodeagent.shared.findings import Verdict
 from nodeagent.shared.reports import cluster_status, node_status
 from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.volumes.problems import DataProblem
 from tests.unit.fakes import make_spec
 from tests.unit.laptop.answering_machines import STATUS, Machines, machines, printed
-from tests.unit.laptop.test_commands_over_ssh import backup_list, golden
+from tests.unit.laptop.test_commands_over_ssh import GOLDEN, backup_list, golden
 
 __all__ = ["machines"]
 FAULT = {"kind": "lost", "service": "db", "volumes": ["data"], "sentence": "data is lost"}
@@ -89,3 +90,16 @@ def test_a_server_marks_only_a_fault_in_its_own_status(
     monkeypatch.setattr(locations, "_ask_for_identities", lambda *_: ())
     plan = locations._plan_records(make_spec(), Mock(), Mock())
     assert (plan.code, problem.message in plan.notice) == (code, True)
+
+
+@pytest.mark.parametrize("output", ["", "--json", "--all", "--bundle -", "--bundle saved.json"])
+@pytest.mark.parametrize(
+    ("options", "exit_code"), [("", Exit.WARNINGS), ("--fail-on warn", Exit.BLOCKED)]
+)
+def test_a_warning_of_diagnose_has_one_exit_code_with_any_output(
+    options: str, exit_code: Exit, output: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Verdict, "outcome", "warn")
+    facts = str(GOLDEN / "facts.server.json")
+    assert main(["diagnose", "--facts", facts, *f"{options} {output}".split()]) == exit_code

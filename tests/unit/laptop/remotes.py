@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import tarfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -50,6 +51,7 @@ class Remote:
     self_test: RemoteResult = RemoteResult(0, "{}", "")
     install_error: str = ""
     closed_ports: set[str] = field(default_factory=set)  # by a firewall, such as tcp/8300
+    containers: dict[str, str] = field(default_factory=dict)  # the owner's, with their states
 
     @property
     def secrets(self) -> str:
@@ -130,6 +132,8 @@ class FakeShell:
             return _identity(_droplet(machine) | remote.about, remote.secrets)
         word = command.split()[0]
         self.commands.append((machine, word))
+        if re.search(rb"json.dumps\(\w*container", stdin):
+            return json.dumps(remote.containers)
         if word == "python3":
             return json.dumps(_droplet(machine) | remote.about)
         if command == installer.INSTALL_SCRIPT:

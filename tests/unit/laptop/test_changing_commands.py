@@ -31,6 +31,7 @@ from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
 from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.volumes import problems
 from tests.unit.fakes import FakeClock
 from tests.unit.histories.swarm import StoredReleases
 from tests.unit.laptop import restores
@@ -355,6 +356,15 @@ def test_a_script_deletes_or_replaces_data_only_with_the_printed_yes(verb, monke
     assert said.endswith(f"run: {terminal.command}\n")
     exit_code, said = terminal.type(terminal.command)
     assert (exit_code, terminal.scenario.is_done(laptop)) == (0, True), said
+
+
+@pytest.mark.parametrize("output", ["", "--json"])
+def test_a_plan_warns_of_two_writers_with_any_output(output, monkeypatch):
+    terminal = Terminal("rollback", monkeypatch)
+    fault = problems.DataProblem("two-writers", "site_db", ("data",), "two tasks write to data")
+    monkeypatch.setattr(problems, "two_writers", lambda *_: [fault])
+    exit_code, said = terminal.type(f"nodeagent deploy demo stack.yaml --name site --plan {output}")
+    assert (exit_code, "Warning: two tasks write to data" in said) == (0, True), said
 
 
 def test_a_pipe_that_closes_during_a_drain_leaves_no_node_drained(monkeypatch):

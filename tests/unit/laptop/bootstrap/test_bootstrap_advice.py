@@ -40,6 +40,18 @@ def self_test(result: object) -> Fault:
     return lambda lab: setattr(lab.shell.remotes[WORKER], "self_test", answer)
 
 
+def exiting_container(lab: Rig) -> None:
+    """The worker has a container `web`, which does not run after Docker's restart."""
+    remote = lab.shell.remotes[WORKER]
+    remote.about["docker"] = {"container_names": ["web"]}
+    remote.containers = {"web": "exited"}
+
+
+def start_container(lab: Rig, message: str) -> None:
+    [name] = re.findall(rf"ssh root@{WORKER} docker start -- (\w+)", message)
+    lab.shell.remotes[WORKER].containers[name] = "running"
+
+
 def check_self_tests(lab: Rig) -> None:
     containers.check_self_tests(lab.shell, machine_list.parse_lines(lab.text, lab.servers))
 
@@ -401,6 +413,12 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         "write [USER@]HOST[:PORT]",
         then(listing(LIST)),
     ),
+    "auto-removed": (
+        worker(docker={"container_names": ["job"], "auto_removed": ["job"]}),
+        f"ssh root@{WORKER} docker stop -- job",
+        then(worker(docker={})),
+    ),
+    "container-exits": (exiting_container, "start the containers", start_container),
     "no-machines": (listing(""), f"each line has {machine_list.LINE_FORMAT}", then(listing(LIST))),
 }
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.unit.laptop.nodes import Killed
 from tests.unit.laptop.remotes import rig
 
 WORKER = "203.0.113.2"
+REAL_RECORD = str(paths.STOPPED_CONTAINERS)
 
 
 class Site:
@@ -72,8 +74,9 @@ class Site:
             call = re.search(rb"json.dumps\((\w*container\w*)\(", options.get("stdin", b""))
             if call:
                 return json.dumps(getattr(on_node, call[1].decode())())
-            if command == own_containers.FORGET_SCRIPT:
-                self.record.unlink(missing_ok=True)
+            if command in (own_containers.RECORD_SCRIPT, own_containers.FORGET_SCRIPT):
+                script = command.replace(REAL_RECORD, str(self.record))
+                subprocess.run(["sh", "-c", script, "sh", *arguments], check=True)
         output = self._run(machine, command, *arguments, **options)
         if machine == WORKER and command in (installer.INSTALL_SCRIPT, start_over.RESET_SCRIPT):
             self.states = dict.fromkeys(self.states, "exited")
