@@ -98,7 +98,7 @@ fi
 
 set -x
 # No firewall can be between this machine and itself, hence --open.
-nodeagent bootstrap demo machines.txt --open
+nodeagent bootstrap demo machines.txt --open --yes
 nodeagent deploy demo hello.yaml
 answer=$(curl --silent --show-error --fail --max-time 20 "http://$address")
 [[ $answer == 'Hello, world' ]]

@@ -120,7 +120,7 @@ def test_a_worker_rebuilt_under_its_name_waits_for_one_command(site: Site) -> No
     site.boot([worker])
     status = cluster.wait_state(worker, "blocked", "a machine named worker1 has a token already")
     assert "nodeagent secrets forget" in status["sentence"]
-    server.run("nodeagent", "secrets", "forget", "worker1")
+    server.run("nodeagent", "secrets", "forget", "worker1", "--yes")
     cluster.wait_ready([worker])
     wait_until(lambda: alone_in_the_swarm(server, worker), 180, "its old entry to go")
     assert "worker1" not in backups.labels(server), "it has none of the old machine's volumes"

@@ -164,7 +164,7 @@ def test_a_deleted_token_is_named_and_one_command_replaces_it(
     own = worker.read(NODE_TOKEN)
     assert (
         "delete Consul's token for"
-        in four[0].run("nodeagent", "secrets", "forget", worker.name).stdout
+        in four[0].run("nodeagent", "secrets", "forget", worker.name, "--yes").stdout
     )
     message = blocked(worker, "Consul does not know the token that this node sends")
     assert f"rm {NODE_TOKEN}" in message

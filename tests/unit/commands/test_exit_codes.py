@@ -17,9 +17,10 @@ from nodeagent.shared.findings import Verdict
 from nodeagent.shared.reports import cluster_status, node_status
 from nodeagent.shared.reports.backup_list import BackupListing
 from nodeagent.shared.volumes.problems import DataProblem
+from tests.unit.expect import GOLDEN
 from tests.unit.fakes import make_spec
 from tests.unit.laptop.answering_machines import STATUS, Machines, machines, printed
-from tests.unit.laptop.test_commands_over_ssh import GOLDEN, backup_list, golden
+from tests.unit.laptop.test_commands_over_ssh import backup_list, golden
 
 __all__ = ["machines"]
 FAULT = {"kind": "lost", "service": "db", "volumes": ["data"], "sentence": "data is lost"}
