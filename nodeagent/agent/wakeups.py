@@ -33,8 +33,8 @@ STEPS_FOR_READY_NODE = frozenset(
 # A new peer has to get through the firewall, and without a tunnel its rule has to go.
 STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
 # A disposable node is removed sooner after a drain for its shutdown, and an update waits for a
-# drain.
-STEPS_FOR_DRAIN = frozenset({"members", "drain", "updates"})
+# drain. A node's report on its volumes must not be outdated when it stops a drain.
+STEPS_FOR_DRAIN = frozenset({"members", "locations", "drain", "updates"})
 STEPS_FOR_RESTART_LOCK = frozenset({"restart", "updates"})
 # A command that releases its lock may have started or stopped services on volumes, or left a job.
 STEPS_FOR_DATA_LOCK = frozenset({"jobs", "locations", *STEPS_FOR_RESTART_LOCK})

@@ -7,20 +7,19 @@ It reads the state directly from Docker and Consul, and applies the agent's rule
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
+from nodeagent.laptop.ssh.cluster import RemoteCluster, ShellAccess, read_record
 from nodeagent.laptop.ssh.on_node import cluster_state
 from nodeagent.laptop.ssh.swarm_report import SwarmReport
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared import disruption
 from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption
@@ -126,7 +125,7 @@ def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode
     return at_its_address[0] if at_its_address and listed_name not in addresses else listed_name
 
 
-def read_storage(cluster: RemoteCluster, machine: Target) -> StorageReport:
+def read_storage(cluster: ShellAccess, machine: Target) -> StorageReport:
     return read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
 
 
@@ -137,27 +136,26 @@ def _find_data(
     shared: dict[str, SharedStorage] = {}
     anonymous: dict[str, Sequence[AnonymousVolume]] = {}
 
-    def ask(tasks: Iterable[SwarmTask]) -> None:
-        names = {swarm.node_of(each).name for each in tasks if each.has_container}
+    def ask(names: set[str]) -> None:
         asked = {machines[name]: name for name in sorted(names & machines.keys() - shared.keys())}
-        answers = cluster.on_each(lambda machine: _read_data(cluster, machine), list(asked))
+        answers = cluster.on_each(lambda machine: read_data(cluster, machine), list(asked))
         for machine, answer in answers.items():
             if not isinstance(answer, HostError):  # otherwise all its data counts as local
                 shared[asked[machine]], anonymous[asked[machine]] = answer
 
-    ready = [task for task in swarm.tasks if task.node_id in swarm.ready_ids]
-    ask(task for task in ready if swarm.node_of(task).name in stopped)
+    ask({node.name for node in swarm.nodes if node.state == "ready"} & stopped)
     # The advice for such a service has to cover its tasks on the other nodes too.
     services = {each.service for each in disruption.find_anonymous_data(swarm, anonymous)}
-    ask(task for task in ready if swarm.service_of(task).name in services)
+    ask({node.name for name in services for node in swarm.nodes_of(swarm.by_name[name])})
     return [
         *disruption.find_local_data(swarm, shared),
         *disruption.find_anonymous_data(swarm, anonymous),
+        *disruption.find_stopped_data(swarm, anonymous),
     ]
 
 
-def _read_data(
-    cluster: RemoteCluster, machine: Target
+def read_data(
+    cluster: ShellAccess, machine: Target
 ) -> tuple[SharedStorage, Sequence[AnonymousVolume]]:
     """Return a machine's shared storage, and its anonymous volumes with data; raises HostError."""
 

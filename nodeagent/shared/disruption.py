@@ -22,9 +22,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys, is_name
 from nodeagent.shared.records.volume_records import AnonymousVolume, LocalVolumes, location_label
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import carry_advice, pins
@@ -125,16 +125,27 @@ class Objection:
 
 
 def by_service(local_data: Iterable[LocalData]) -> list[list[LocalData]]:
-    """Group entries by service. Anonymous volumes take precedence: their fix pins the service."""
+    """Group entries by service, and keep only those that have to be dealt with first.
+
+    The fix for a running task's anonymous volumes pins the service too. It also replaces tasks,
+    for which the Swarm may delete a stopped one, so those come before it.
+    """
     groups: dict[str, list[LocalData]] = {}
     for each in dict.fromkeys(local_data):
         groups.setdefault(each.service, []).append(each)
-    return [[each for each in group if each.anonymous] or group for group in groups.values()]
+    return [
+        [each for each in group if each.is_stopped]
+        or [each for each in group if each.anonymous]
+        or group
+        for group in groups.values()
+    ]
 
 
 def _advice(entries: Sequence[LocalData]) -> list[str]:
     """Return the lines that say how to keep a service with its data."""
     data = entries[0]
+    if data.is_stopped:
+        return carry_advice.stopped_advice(entries)
     if data.anonymous:
         commands = [f"  {each}" for each in carry_advice.commands(entries)]
         return [carry_advice.sentence(entries) + (":" if commands else "."), *commands]
@@ -182,7 +193,8 @@ def data_objection(
     if not local_data:
         return None
     movable = [each for each in local_data if not each.anonymous]
-    anonymous = [each for each in local_data if each.anonymous]
+    anonymous = [each for each in local_data if each.anonymous and not each.is_stopped]
+    stopped = [each for each in local_data if each.is_stopped]
     clauses = []
     if movable:
         places = _join_places([f"{each.service} has data on {each.node}" for each in movable])
@@ -191,11 +203,18 @@ def data_objection(
     if anonymous:
         places = _join_places([f"{e.service} has data {e.anonymous_place}" for e in anonymous])
         clauses.append(f"{places}, and a new task would start without that data")
+    if stopped:
+        clauses.append(describe_stopped(stopped))
     names = {each.service for each in local_data}
     elsewhere = [each for each in of_all_nodes if each.anonymous and each.service in names]
     return Objection(
         "local-data", one_line("; ".join(clauses)), tuple(local_data), tuple(elsewhere)
     )
+
+
+def describe_stopped(stopped: Sequence[LocalData]) -> str:
+    places = [f"{each.service} has data {each.anonymous_place}" for each in stopped]
+    return _join_places(list(dict.fromkeys(places)))
 
 
 def _join_places(places: Sequence[str]) -> str:
@@ -312,6 +331,68 @@ def find_anonymous_data(
     counts = Counter(each.service for each in found)
     found = [replace(each, tasks_with_data=counts[each.service]) for each in found]
     return tuple(sorted(found, key=lambda each: (each.service, each.node, each.anonymous[0].name)))
+
+
+def find_stopped_data(
+    swarm: SwarmListing, reported: Mapping[str, Sequence[AnonymousVolume]]
+) -> tuple[LocalData, ...]:
+    """Return an entry for each task that no longer runs, and whose anonymous volumes have data."""
+    tasks = {task.id: task for task in swarm.tasks} if any(reported.values()) else {}
+    found = []
+    for node in (each for each in swarm.nodes if each.state == "ready"):
+        by_task: dict[tuple[str, str], list[AnonymousVolume]] = {}
+        for volume in reported.get(node.name, ()):
+            if _is_left_by_task(swarm, node, volume, tasks.get(volume.task_id)):
+                by_task.setdefault((volume.service, volume.task_id), []).append(volume)
+        for volumes in by_task.values():
+            is_one_task = len({each.target for each in volumes}) == len(volumes)
+            for own in [volumes] if is_one_task else [[each] for each in volumes]:
+                found.append(_stopped_entry(swarm, node, own))
+    return tuple(sorted(found, key=lambda each: (each.service, each.node, each.anonymous[0].name)))
+
+
+def _is_left_by_task(
+    swarm: SwarmListing, node: SwarmNode, volume: AnonymousVolume, task: SwarmTask | None
+) -> bool:
+    """Unless it is held, a volume is deleted with its task, even if the report still has it."""
+    service = swarm.by_name.get(volume.service)
+    if not (is_name(volume.service) and is_name(volume.name)):
+        return False
+    if service and not is_data_of(service, volume):
+        return False
+    if task is None or service is None or (task.node_id, task.service_id) != (node.id, service.id):
+        return volume.is_held
+    if task.is_wanted and task.has_container:
+        return False
+    return volume.is_held or task.desired_state != "remove"
+
+
+def _stopped_entry(
+    swarm: SwarmListing, node: SwarmNode, volumes: Sequence[AnonymousVolume]
+) -> LocalData:
+    data = LocalData(
+        service=volumes[0].service,
+        node=node.name,
+        hostnames=(),
+        references=(node.reference,),
+        anonymous=tuple(map(AnonymousData.of, volumes)),
+        is_stopped=True,
+    )
+    service = swarm.by_name.get(data.service)
+    if service is None:  # `deploy` removes a global service while it carries its data
+        return replace(data, awaits_deploy=True)
+    named = {mount.path for mount in service.template.mounts if mount.source}
+    if any(each.target in named for each in volumes):
+        return data
+    is_single = service.is_replicated and service.replicas <= 1
+    can_be_pinned = is_single and meets_constraints(service.template, node)
+    return replace(
+        data,
+        hostnames=(node.hostname,) if can_be_pinned else (),
+        lacks_limit=service.update_order != "start-first",
+        stack=service.stack,
+        awaits_deploy=bool(service.stack),
+    )
 
 
 def reported_anonymous(

@@ -51,6 +51,7 @@ from nodeagent.shared.disruption import (
     drain_objection,
     find_anonymous_data,
     find_local_data,
+    find_stopped_data,
     may_leave_data,
     objection,
     reported_anonymous,
@@ -268,8 +269,6 @@ def swarm_local_data(
     `fresh` takes the place of what these nodes have reported on their anonymous volumes.
     """
     services = host.engine.swarm_services() if services is None else services
-    if not services:
-        return ()
     keys = KvKeys(spec.key_prefix)
     entries = _read_if_possible(host, keys.prefix)
     reported = reported_anonymous(keys, entries, nodes) | dict(fresh or {})
@@ -277,7 +276,8 @@ def swarm_local_data(
         return ()
     swarm = SwarmListing(services, host.engine.swarm_service_tasks(), nodes)
     shared = shared_storage_by_node(keys, entries, nodes)
-    return (*find_local_data(swarm, shared), *find_anonymous_data(swarm, reported))
+    anonymous = (*find_anonymous_data(swarm, reported), *find_stopped_data(swarm, reported))
+    return (*find_local_data(swarm, shared), *anonymous)
 
 
 def own_anonymous_volumes(host: Host) -> tuple[AnonymousVolume, ...]:
@@ -335,7 +335,9 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
     if not swarm.is_manager:
         published = _published_local_data(spec, host)
         own = [replace(each, node=name) for each in published if each.node in (name, info.name)]
-        return ClusterView(local_data=own if own and host.engine.has_tasks() else ())
+        if own and not host.engine.has_tasks():
+            own = [each for each in own if each.is_stopped]
+        return ClusterView(local_data=own or ())
     nodes = [
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()

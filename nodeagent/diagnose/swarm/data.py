@@ -23,7 +23,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
 from nodeagent.shared.data_risks import DataRisk, find_risks
-from nodeagent.shared.disruption import UNEVEN_ADVICE, by_service
+from nodeagent.shared.disruption import UNEVEN_ADVICE, by_service, describe_stopped
 from nodeagent.shared.findings import DATA_CHECK, Check, Facts, Finding, join_first, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records.backup_records import (
@@ -105,6 +105,9 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
     ]
     for entries in by_service(listed):
         service = entries[0].service
+        if entries[0].is_stopped:
+            yield _stopped_data_finding(entries)
+            continue
         if entries[0].anonymous:
             yield _anonymous_data_finding(entries)
             continue
@@ -142,6 +145,24 @@ def _anonymous_data_finding(entries: Sequence[LocalData]) -> Finding:
         ),
         fix=carry_advice.commands(entries),
         service=service,
+        is_elsewhere=True,
+        is_persistent=True,
+        is_fix_complete=True,
+    )
+
+
+def _stopped_data_finding(entries: Sequence[LocalData]) -> Finding:
+    advice = carry_advice.keep_sentence(entries)
+    deletions = carry_advice.delete_commands(entries)
+    return warning(
+        cause=f"service {describe_stopped(entries)}",
+        code="local-data",
+        evidence=(
+            f"{advice[0].lower()}{advice[1:]}",
+            *(f"to delete that data instead: {each}" for each in deletions),
+        ),
+        fix=carry_advice.keep_commands(entries),
+        service=entries[0].service,
         is_elsewhere=True,
         is_persistent=True,
         is_fix_complete=True,

@@ -1,14 +1,15 @@
 """Compares the data that each service uses now with the data that it would start on.
 
 The files of an anonymous volume are carried over into the named volume that replaces it. Any other
-difference is a switch, which needs the user's word. This module has no side effects.
+difference is a switch, which needs the user's word. So does a choice between the data of a running
+task and that of a stopped one. This module has no side effects.
 """
 
 from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from functools import cached_property
 from pathlib import PurePosixPath
 
@@ -18,7 +19,9 @@ from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.target import AnonymousVolume, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.records import volume_records
 from nodeagent.shared.volumes.judge import VolumeFacts
+from nodeagent.shared.volumes.local_data import AnonymousData, LocalData
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     anonymous_mounts,
@@ -52,6 +55,19 @@ class Switch:
 
 
 @frozen_dataclass
+class StoppedData:
+    """Data of a service's stopped tasks at one path, which the deployment would leave behind."""
+
+    service: SwarmService
+    path: str
+    entries: Sequence[LocalData]
+    can_switch: bool = False  # it could be carried over, in place of the running task's data
+
+
+_Decision = Carry | Switch | StoppedData
+
+
+@frozen_dataclass
 class DataComparison:
     """Compares the services of one stack file with those that run."""
 
@@ -62,6 +78,11 @@ class DataComparison:
     locations: Locations
     listings: Mapping[str, NodeListings]
     pinned: Mapping[str, Collection[str]]  # the volumes that have one live copy, by the service
+    switching: Collection[str] = ()  # the services that may start on other data
+
+    @property
+    def stopped_data(self) -> list[StoppedData]:
+        return [each for each in self._of_anonymous_volumes if isinstance(each, StoppedData)]
 
     @property
     def carries(self) -> list[Carry]:
@@ -172,8 +193,8 @@ class DataComparison:
         return anonymous_volumes_by_service(self.locations.swarm.nodes, self.listings)
 
     @cached_property
-    def _of_anonymous_volumes(self) -> list[Carry | Switch]:
-        found: list[Carry | Switch] = []
+    def _of_anonymous_volumes(self) -> list[_Decision]:
+        found: list[_Decision] = []
         filled: set[str] = set()
         for service in self.services:
             own = self._anonymous.get(service.name, [])
@@ -190,7 +211,7 @@ class DataComparison:
         path: str,
         volumes: Sequence[Carry],
         filled: Collection[str],
-    ) -> Iterator[Carry | Switch]:
+    ) -> Iterator[_Decision]:
         """Decide for the anonymous volumes that the tasks of a service have at one path."""
         present = self.locations.swarm.by_name.get(service.name, service)
         before = next(each for each in real_mounts(present, [path]) if each.path == path)
@@ -198,19 +219,46 @@ class DataComparison:
         is_opted_out = (
             after is not None and after.is_anonymous and not anonymous_data(service, path)
         )
+        is_data = classify(present, _anonymous_mount(path) if before.source else before) == "data"
+        decided: list[_Decision] = []
+        if is_data and not (is_opted_out or service.is_job):
+            # What a stopped task has left must not replace the data in a lasting mount.
+            destination = None if before.source else after
+            decided = self._plan_data(service, after, destination, volumes, filled)
+        yield from decided
+        carried = [each.volume for each in decided if isinstance(each, Carry)]
+        yield from (each for each in volumes if each.volume.is_held and each.volume not in carried)
+
+    def _plan_data(
+        self,
+        service: SwarmService,
+        after: Mount | None,
+        destination_of_stopped: Mount | None,
+        volumes: Sequence[Carry],
+        filled: Collection[str],
+    ) -> list[_Decision]:
+        """Carry all volumes that have files, or return what the user has to decide."""
+
+        def carries(sources: Sequence[Carry], mount: Mount | None) -> list[_Decision]:
+            if mount is None or not self._can_carry(service, mount, sources, filled):
+                return []
+            return [Carry(e.node, e.volume, mount.source, mount.volume_labels) for e in sources]
+
+        path = volumes[0].volume.target
+        switch = Switch(service, path, _anonymous_mount(path), after)
         with_files = [each for each in volumes if self._has_files(each.node, each.volume.volume)]
-        # A running task may still write its first file.
-        sources = with_files or [each for each in volumes if not each.volume.is_held]
-        if classify(present, before) != "data" or is_opted_out or service.is_job:
-            sources = []
-        elif after and self._can_carry(service, after, sources, filled):
-            for each in sources:
-                yield Carry(each.node, each.volume, after.source, after.volume_labels)
-        else:
-            sources = []
-            if with_files:
-                yield Switch(service, path, Mount({"Type": "volume", "Target": path}), after)
-        yield from (each for each in volumes if each.volume.is_held and each not in sources)
+        stopped = [each for each in with_files if each.volume.is_stopped]
+        if not with_files:  # a running task may still write its first file
+            return carries([each for each in volumes if not each.volume.is_stopped], after)
+        if not stopped:
+            return carries(with_files, after) or [switch]
+        if all_carried := carries(with_files, destination_of_stopped):
+            return all_carried
+        instead = carries(stopped, destination_of_stopped)
+        if instead and service.name in self.switching:
+            return [*instead, switch]
+        entries = [_as_local_data(each.node, each.volume) for each in stopped]
+        return [StoppedData(service, path, entries, can_switch=bool(instead))]
 
     def _can_carry(
         self,
@@ -264,9 +312,12 @@ def anonymous_volumes_by_service(
     """Return each volume once, although a task and a container of ours may both have it."""
     found: dict[str, list[tuple[SwarmNode, AnonymousVolume]]] = {}
     for node in (each for each in nodes if each.state == "ready" and each.name in listings):
-        held_last = sorted(listings[node.name].anonymous, key=lambda each: each.is_held)
-        for volume in {each.volume: each for each in held_last}.values():
-            found.setdefault(volume.service, []).append((node, volume))
+        listed = listings[node.name].anonymous
+        running = {each.volume for each in listed if not (each.is_held or each.is_stopped)}
+        held_last = sorted(listed, key=lambda each: each.is_held)
+        for name, volume in {each.volume: each for each in held_last}.items():
+            merged = replace(volume, is_stopped=name not in running)
+            found.setdefault(volume.service, []).append((node, merged))
     return found
 
 
@@ -274,15 +325,41 @@ def lost_by_removal(
     services: Sequence[SwarmService],
     nodes: Sequence[SwarmNode],
     listings: Mapping[str, NodeListings],
-) -> Iterator[tuple[SwarmService, str]]:
-    """Yield each service whose removal would delete data in an anonymous volume, with its path."""
+) -> Iterator[tuple[SwarmService, str, list[LocalData]]]:
+    """Yield each service whose removal would delete data in an anonymous volume, with its path.
+
+    The third item is the data of its stopped tasks.
+    """
     by_service = anonymous_volumes_by_service(nodes, listings)
     for service in services:
+        paths: list[str] = []
+        stopped = []
         for node, volume in by_service.get(service.name, ()):
             has_files = listings[node.name].contents.get(volume.volume) == "files"
-            if has_files and anonymous_data(service, volume.target):
-                yield service, volume.target
-                break
+            if has_files and volume.is_stopped:
+                if classify(service, _anonymous_mount(volume.target)) == "data":
+                    stopped.append(_as_local_data(node, volume))
+                    paths.insert(0, volume.target)
+            elif has_files and anonymous_data(service, volume.target):
+                paths.append(volume.target)
+        if paths:
+            yield service, paths[0], stopped
+
+
+def _as_local_data(node: SwarmNode, volume: AnonymousVolume) -> LocalData:
+    reported = volume_records.AnonymousVolume(volume.service, "", volume.volume, volume.target)
+    return LocalData(
+        service=volume.service,
+        node=node.name,
+        hostnames=(),
+        references=(node.reference,),
+        anonymous=(AnonymousData.of(reported),),
+        is_stopped=True,
+    )
+
+
+def _anonymous_mount(path: str) -> Mount:
+    return Mount({"Type": "volume", "Target": path})
 
 
 def anonymous_data(service: SwarmService, path: str) -> bool:

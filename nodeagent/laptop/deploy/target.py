@@ -131,13 +131,14 @@ class NodeImages:
 
 @frozen_dataclass
 class AnonymousVolume:
-    """A volume of a running task, or of one that an interrupted deployment has stopped."""
+    """A volume of a task, which may have stopped."""
 
     service: str
     volume: str
     target: str
     image_id: str
     is_held: bool = False  # by a container of ours
+    is_stopped: bool = False
 
 
 @frozen_dataclass

@@ -106,8 +106,8 @@ class Undeployment:
         planner = VolumePlanner(self.stack, removal.services, locations, self.directory, ())
         for refusal in planner.refuse_unfinished_restores():
             self._refuse(refusal.message, *refusal.advice)
-        for service, path in lost_by_removal(removal.services, swarm.nodes, nodes):
-            self._refuse(*planner.advice.lost_by_removal(service, path))
+        for service, path, stopped in lost_by_removal(removal.services, swarm.nodes, nodes):
+            self._refuse(*planner.advice.lost_by_removal(service, path, stopped))
         if self.with_volumes:
             self._refuse_unreachable_volumes(locations, removal, history)
         has_repositories = any(

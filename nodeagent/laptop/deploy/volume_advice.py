@@ -8,14 +8,16 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep
 from nodeagent.laptop.deploy.specs import MANAGER_CONSTRAINT, mounts_engine_socket
-from nodeagent.laptop.deploy.switches import Switch
+from nodeagent.laptop.deploy.switches import StoppedData, Switch
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups import restore_advice
+from nodeagent.shared.disruption import describe_stopped
 from nodeagent.shared.records.volume_records import VolumeRestore
-from nodeagent.shared.volumes import pins, problems
+from nodeagent.shared.volumes import carry_advice, pins, problems
 from nodeagent.shared.volumes.judge import VolumeFacts
+from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
     CONCURRENT_LABEL,
@@ -227,8 +229,26 @@ class VolumeAdvice:
             edit = how_to_keep(path, before.source)
         return f"To keep its data, {edit}; or add the file that you have left out."
 
-    def lost_by_removal(self, service: SwarmService, path: str) -> list[str]:
+    def stopped_data(self, found: StoppedData) -> VolumeRefusal:
+        places = dict.fromkeys(each.anonymous_place for each in found.entries)
+        message = f"it has data {' and '.join(places)}, and would start without that data"
+        advice = _how_to_save(found.entries)
+        if found.can_switch:
+            command = shell_command(*self.command, SWITCH_OPTION, _key(found.service))
+            sentence = "To start on that data, and delete what its running task has written:"
+            advice = [sentence, f"  {command}", *advice]
+        else:
+            data = found.entries[0]
+            edit = how_to_keep(found.path, carry_advice.saved_name(data, data.anonymous[0]))
+            advice.append(f"To start on a volume that you have kept, {edit}.")
+        return VolumeRefusal(found.service, message, advice)
+
+    def lost_by_removal(
+        self, service: SwarmService, path: str, stopped: Sequence[LocalData]
+    ) -> list[str]:
         """Return the reason and the advice, for a command that would remove a service."""
+        if stopped:
+            return [describe_stopped(stopped), *_how_to_save(stopped)]
         command = shell_command(
             "nodeagent", "ssh", self.directory.path, "--", "docker", "service", "rm", service.name
         )
@@ -333,6 +353,14 @@ class VolumeAdvice:
     @property
     def _path(self) -> str:
         return str(self.directory.path)
+
+
+def _how_to_save(stopped: Sequence[LocalData]) -> list[str]:
+    return [
+        "To keep that data in a named volume, run these in order, and try again:",
+        *(f"  {each}" for each in carry_advice.save_commands(stopped)),
+        *carry_advice.delete_advice(stopped),
+    ]
 
 
 def _subject(volume: VolumeFacts) -> str:

@@ -192,6 +192,7 @@ class VolumePlanner:
             locations=self.locations,
             listings=self.listings,
             pinned=self._placement.pinned,
+            switching=self.switching,
         )
 
     @cached_property
@@ -278,6 +279,7 @@ class VolumePlanner:
         switches = [e for e in self._comparison.switches if not self._may_switch(e.service)]
         return (
             [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
+            or list(map(self.advice.stopped_data, self._comparison.stopped_data))
             or [*self.advice.switches(switches), *self._refuse_removals()]
             or [*self._refuse_stray_copies(), *self._decisions.refusals]
             or [*self._refuse_conflicts(facts), *self._refuse_down(taken_over, ending)]
@@ -312,8 +314,8 @@ class VolumePlanner:
 
     def _refuse_removals(self) -> Iterator[VolumeRefusal]:
         removed, nodes = self.left_over if self.is_pruning else [], self.locations.swarm.nodes
-        for service, path in lost_by_removal(removed, nodes, self.listings):
-            message, *advice = self.advice.lost_by_removal(service, path)
+        for service, path, stopped in lost_by_removal(removed, nodes, self.listings):
+            message, *advice = self.advice.lost_by_removal(service, path, stopped)
             yield VolumeRefusal(service, message, advice)
 
     def _refuse_stray_copies(self) -> Iterator[VolumeRefusal]:

@@ -62,20 +62,8 @@ def node_state() -> "dict[str, Any]":
         "has_autolock": has_autolock(info),
         "is_swarm_leader": _is_swarm_leader(info),
         "boot_id": read_text(paths.BOOT_ID).strip(),
-        "services_with_volumes": _services_with_volumes() if info else [],
         "lacks_nft": not os.path.exists(paths.NFT),
     }
-
-
-def _services_with_volumes() -> "list[str]":
-    """Return the services that run here with a named volume; this needs no leader."""
-    names = {
-        container["Labels"].get("com.docker.swarm.service.name", "")
-        for container in ask_engine_or_none("/containers/json") or []
-        for mount in container["Mounts"] or []
-        if mount["Type"] == "volume" and len(mount["Name"]) != 64  # anonymous volumes have 64
-    }
-    return sorted(names - {""})
 
 
 def _is_swarm_leader(info: "dict[str, Any]") -> bool:
@@ -105,9 +93,9 @@ def ask_consul() -> "dict[str, Any]":
 
 
 def storage() -> "dict[str, Any]":
-    """Return the machine's mount table, and its Engine's volumes and running containers."""
+    """Return the machine's mount table, and its Engine's volumes and containers."""
     return {
         "mounts": read_text(paths.MOUNT_TABLE),
         "volumes": ask_engine("/volumes")["Volumes"] or [],
-        "containers": ask_engine("/containers/json"),
+        "containers": ask_engine("/containers/json?all=1"),
     }

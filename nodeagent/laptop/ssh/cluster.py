@@ -10,7 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, Protocol, TypeVar
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
@@ -53,6 +53,13 @@ MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 COMMAND_NOT_FOUND = 127  # the shell's exit code
 _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
 log = logging.getLogger(__name__)
+
+
+class ShellAccess(Protocol):
+    """A cluster, or machines that are about to become one."""
+
+    @property
+    def shell(self) -> CheckedShell: ...
 
 
 @frozen_dataclass
@@ -175,7 +182,7 @@ def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
 
 
 def read_record(
-    cluster: RemoteCluster,
+    cluster: ShellAccess,
     machine: Target,
     script: str,
     record_type: type[json_records.Record],

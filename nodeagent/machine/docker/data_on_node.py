@@ -163,22 +163,42 @@ def _container(listed: "dict[str, Any]") -> "dict[str, Any]":
 
 
 def _anonymous_volumes(listed: "dict[str, Any]") -> "list[dict[str, Any]]":
-    """Return the `AnonymousVolume`s of a running task, or the one that a container holds."""
+    """Return the `AnonymousVolume`s of a task, or the one that a container holds.
+
+    Those of a stopped task matter only if it has written to them.
+    """
     labels = listed.get("Labels") or {}
     if CARRY_LABEL in labels:
         return [{**json.loads(labels[CARRY_LABEL]), "is_held": True}]
-    if _SERVICE_LABEL not in labels or listed.get("State") not in ("running", "paused"):
+    if _SERVICE_LABEL not in labels or listed.get("State") not in ("running", "paused", "exited"):
         return []
+    is_stopped = listed["State"] == "exited"
     return [
         {
             "service": labels[_SERVICE_LABEL],
             "volume": mount["Name"],
             "target": posixpath.normpath(mount["Destination"]),
             "image_id": listed["ImageID"],
+            "is_stopped": is_stopped,
         }
         for mount in listed.get("Mounts") or ()
         if mount.get("Driver") == "local" and _ANONYMOUS_VOLUME.fullmatch(mount.get("Name") or "")
+        if not is_stopped or _has_written(listed["Id"], mount["Source"])
     ]
+
+
+def _has_written(container_id: str, directory: str) -> bool:
+    """The test of `search_command` in machine/volumes/new_files.py, which explains it."""
+    data_root = os.path.normpath(os.path.join(directory, "../../.."))
+    try:
+        started = os.stat(os.path.join(data_root, "containers", container_id, "hostname"))
+        for parent, _, names in os.walk(directory):
+            for name in names:
+                if os.lstat(os.path.join(parent, name)).st_ctime_ns > started.st_mtime_ns:
+                    return True
+    except OSError:
+        return os.path.exists(directory)
+    return False
 
 
 def _state_of(path: str) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
 from collections.abc import Sequence
 from pathlib import PurePosixPath
@@ -22,11 +24,14 @@ def search_command(container: ListedContainer, volume: Volume) -> tuple[str, ...
 
     The Engine copies the image's files when it creates the container, and writes the file
     `hostname` when it starts it. `StartedAt` would not do: some Engines set it only after the
-    program has begun. No program can set the ctime that is compared.
+    program has begun. No program can set the ctime that is compared. For a container that was
+    never started, and only holds the volume, any file counts.
     """
     data_root = PurePosixPath(volume.mount_point).parent.parent.parent
     started = data_root / "containers" / container.id / "hostname"
-    tests = ("-type", "f", "-cnewer", str(started))
+    tests = ["-type", "f"]
+    if container.state != "created":
+        tests += ["-cnewer", str(started)]
     return ("find", volume.mount_point, "-ignore_readdir_race", *tests, "-printf", "1", "-quit")
 
 
@@ -36,6 +41,8 @@ def has_new_file(command: Sequence[str]) -> bool:
     The agent asks in every round, so an answer is kept for longer the more it has cost.
     """
     began, key = time.monotonic(), tuple(command)
+    with contextlib.suppress(OSError):  # `deploy` replaces the directory when it carries the data
+        key += (str(os.stat(command[1]).st_ino),)
     for expired in [each for each, (_, expiry) in list(_answers.items()) if expiry < began]:
         _answers.pop(expired, None)
     if known := _answers.get(key):

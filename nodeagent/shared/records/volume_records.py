@@ -99,12 +99,13 @@ class PlainContainer:
 
 @frozen_dataclass
 class AnonymousVolume:
-    """An anonymous volume to which a running task has written: shared/volumes/anonymous.py."""
+    """An anonymous volume to which a task has written: shared/volumes/anonymous.py."""
 
     service: str
-    task_id: str
+    task_id: str  # "" if the task's container is gone
     name: str  # as the Engine has chosen it
     target: str
+    is_held: bool = False  # by a container that is never started, so it outlives its task
 
 
 @frozen_dataclass

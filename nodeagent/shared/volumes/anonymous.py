@@ -1,14 +1,22 @@
-"""Finds the anonymous volumes in which running tasks have data.
+"""Finds the anonymous volumes in which tasks have data, even if they no longer run.
 
 A Swarm gives each new task empty ones, even on the same node. Only the task's node knows the
 volumes that the image declares, and whether the task has written to them. Only a manager knows the
 service's own labels and its mode, so it judges the node's report again.
+
+The Engine removes such a volume together with its task's container, which the Swarm keeps for the
+last five tasks of a replica. While its data is being carried into a named volume, a container that
+is never started *holds* it, so that it outlives the task and even the service.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
+from nodeagent.core import json_records
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.docker.data_on_node import CARRY_LABEL
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.new_files import search_command
@@ -16,8 +24,14 @@ from nodeagent.shared.records.volume_records import AnonymousVolume
 from nodeagent.shared.volumes.mounts import classify
 
 MAX_VOLUMES = 200  # of one node; with this limit, its report fits into a key of Consul
+HOLDER_SUFFIX = "-old-data"  # follows the service's name, in a holder that a user creates
 
 Search = Callable[[Sequence[str]], bool]  # runs a command on the node; whether it prints anything
+
+
+@frozen_dataclass
+class _CarryLabel:
+    service: str
 
 
 def find_written(
@@ -26,26 +40,40 @@ def find_written(
     search: Search,
     labels: Mapping[str, Mapping[str, str]] | None = None,
 ) -> tuple[AnonymousVolume, ...]:
-    """Return a node's anonymous volumes that are data, and to which a running task has written.
+    """Return a node's anonymous volumes that are data, and to which a task has written.
 
     `labels` are the services' own labels by their names, as far as the node knows them.
     """
-    found = []
-    for container in containers:
-        if not container.service or container.state not in ("running", "paused"):
+    found: dict[str, AnonymousVolume] = {}
+    searched: set[str] = set()
+    for container in sorted(containers, key=_precedence):
+        has_started = container.state != "created"
+        service = container.service if has_started else _held_service(container)
+        if not service:
             continue
-        own_labels = {**container.labels, **(labels or {}).get(container.service, {})}
+        own_labels = {**container.labels, **(labels or {}).get(service, {})}
         for target, volume in _candidates(container, volumes, own_labels):
-            if search(search_command(container, volume)):
-                found.append(
-                    AnonymousVolume(
-                        service=container.service,
-                        task_id=container.task_id,
-                        name=volume.name,
-                        target=target,
-                    )
-                )
-    return tuple(sorted(found, key=lambda each: (each.service, each.target)))[:MAX_VOLUMES]
+            name = volume.name
+            if name not in searched and search(search_command(container, volume)):
+                found[name] = AnonymousVolume(service, container.task_id, name, target)
+            searched.add(name)
+            if name in found and not has_started:
+                found[name] = replace(found[name], is_held=True)
+    kept = list(found.values())[:MAX_VOLUMES]
+    return tuple(sorted(kept, key=lambda each: (each.service, each.target, each.name)))
+
+
+def _precedence(container: ListedContainer) -> tuple[bool, bool]:
+    """Running tasks come first, and holders last: only a task shows which files are the image's."""
+    return container.state == "created", container.state not in ("running", "paused")
+
+
+def _held_service(container: ListedContainer) -> str:
+    """Return the service whose volumes a container holds; "" if it is not a holder."""
+    if carry := json_records.parse(_CarryLabel, container.labels.get(CARRY_LABEL)):
+        return carry.service
+    is_holder = container.name.endswith(HOLDER_SUFFIX)
+    return container.name.removesuffix(HOLDER_SUFFIX) if is_holder else ""
 
 
 def _candidates(

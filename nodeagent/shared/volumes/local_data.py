@@ -17,6 +17,9 @@ class Pinning:
 
     commands: tuple[str, ...]  # to run on a server
     stack_line: str  # for the service's `deploy`, or the next deployment would undo it
+    constraint: str
+    limit: int  # the new `max_replicas_per_node`; 0: unchanged
+    label: str  # that the constraint requires of each of those nodes; "" if it names the node
 
 
 @frozen_dataclass
@@ -46,7 +49,9 @@ class LocalData:
 
     service: Name
     node: Name  # where the service has data
-    hostnames: tuple[Name, ...]  # of each task's node, spelled as a constraint needs it
+    # Of each task's node, spelled as a constraint needs it. With `is_stopped`, of `node`, and only
+    # if the service could simply be pinned there.
+    hostnames: tuple[Name, ...]
     label: Name = ""  # the node label that records where its volume is
     other_node: Name = ""  # another node on which it could run
     lacks_limit: bool = False  # once it is pinned, scaling it up would start a second writer
@@ -57,11 +62,15 @@ class LocalData:
     tasks_with_data: int = 0  # on all nodes
 
     references: tuple[Name, ...] = ()  # of its nodes, if `docker node` would refuse a host name
+    is_stopped: bool = False  # `anonymous` are the volumes of a task that no longer runs
+    awaits_deploy: bool = False  # only then: `deploy` can start the service on these volumes
 
     @property
     def anonymous_place(self) -> str:
         """Complete "it has data" for a service with anonymous volumes."""
         noun = "anonymous volumes" if self.anonymous[1:] else "an anonymous volume"
+        if self.is_stopped:
+            noun += " of a stopped task"
         return f"in {noun} at {' and '.join(map(str, self.anonymous))} on {self.node}"
 
     @property
@@ -77,7 +86,7 @@ class LocalData:
             options = [pins.LIMIT_OPTION] if self.lacks_limit else []
             stack_line = _placement(constraint, ", max_replicas_per_node: 1" if options else "")
             command = pins.update_command(self.service, "--constraint-add", constraint, *options)
-            return Pinning((command,), stack_line)
+            return Pinning((command,), stack_line, constraint, int(self.lacks_limit), self.label)
         label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
         commands = [
             shell_command("docker", "node", "update", "--label-add", f"{label}=true", node)
@@ -86,7 +95,8 @@ class LocalData:
         constraint = f"node.labels.{label}==true"
         options = ["--constraint-add", constraint, f"--replicas-max-per-node={limit}"]
         commands.append(pins.update_command(self.service, *options))
-        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
+        stack_line = _placement(constraint, f", max_replicas_per_node: {limit}")
+        return Pinning(tuple(commands), stack_line, constraint, limit, label)
 
 
 def _placement(constraint: str, more_keys: str = "") -> str:

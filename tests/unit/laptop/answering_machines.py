@@ -75,6 +75,8 @@ class Machines:
             return printed({"hostname": hostname, "spec": "cluster: demo"})
         if stdin.decode() in (disruption.CLUSTER_SCRIPT, SWARM_SCRIPT):
             return printed({"peers": "", "members": "", **self.swarm})
+        if stdin.decode() == disruption.STORAGE_SCRIPT and command not in self.answers:
+            return printed({"mounts": "", "volumes": []})
         if stdin.decode() == consul.SCRIPT and arguments[1] == "txn?consistent":  # no key exists
             return printed({"status": 200, "body": json.dumps({"Results": None})})
         self.calls.append((name, command))

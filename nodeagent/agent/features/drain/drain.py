@@ -48,8 +48,10 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import data_risks, swarm_nodes
 from nodeagent.shared.disruption import (
+    describe_stopped,
     find_anonymous_data,
     find_local_data,
+    find_stopped_data,
     may_leave_data,
     reported_anonymous,
 )
@@ -122,7 +124,8 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     movable = [each for each in services if may_leave_data(each, cluster.swarm)]
     reported = reported_anonymous(keys, cluster.entries, cluster.swarm)
     tasks = host.engine.swarm_service_tasks() if are_tasks_listed or movable or reported else ()
-    anonymous = find_anonymous_data(SwarmListing(services, tasks, cluster.swarm), reported)
+    swarm = SwarmListing(services, tasks, cluster.swarm)
+    anonymous, stopped = find_anonymous_data(swarm, reported), find_stopped_data(swarm, reported)
     shared = disruption.shared_storage_by_node(keys, cluster.entries, cluster.swarm)
     risks = data_risks.find_risks(services, SharedStorage.union(shared.values()))
     at_risk = {risk.service for risk in risks if risk.kind != "ambiguous-name"}
@@ -138,8 +141,10 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
         local_data=(
             *find_local_data(SwarmListing(movable, tasks, cluster.swarm), shared),
             *anonymous,
+            *stopped,
         ),
         data_warnings=[
+            *dict.fromkeys(describe_stopped([each]) for each in stopped),
             *_describe_left_data(movable, tasks, cluster.swarm, shared),
             *(risk.message for risk in risks),
         ],

@@ -289,7 +289,8 @@ class RestoreOperation:
             if not backup_volumes.is_single(service) and not restore.is_awaited
             if {node.name for node in swarm.nodes_of(service)} - targets
         ]
-        local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
+        found = swarm_local_data(self.spec, self.host, swarm.nodes, services) if services else ()
+        local_data = [each for each in found if not each.is_stopped]
         if objection := data_objection(
             [each for each in local_data if each.node in targets], local_data
         ):

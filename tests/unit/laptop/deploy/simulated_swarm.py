@@ -51,6 +51,7 @@ class SimulatedSwarm:
         #: By the node, and then by the volume or the path.
         self.disks: dict[str, dict[str, set[str]]] = {name: {} for name in self.nodes}
         self.held: list[tuple[str, AnonymousVolume]] = []
+        self.stopped: list[tuple[str, AnonymousVolume]] = []  # of the tasks that have crashed
         self.silent: set[str] = set()  # the nodes that do not answer over SSH
         self.clock, self.numbers = FakeClock(), itertools.count(1)
         self.services: dict[str, dict[str, Any]] = {}
@@ -104,6 +105,15 @@ class SimulatedSwarm:
         description = NodeDescription({"Engine": {"EngineVersion": version}})
         self.nodes[node] = replace(self.nodes[node], description=description)
 
+    def crash(self, service: str) -> None:
+        """Replace a service's task. Its container stays, with its anonymous volumes."""
+        [task] = [each for each in self.tasks if each["ServiceID"] == service]
+        for path, source in task["Sources"].items():
+            if source.startswith("anonymous"):
+                volume = AnonymousVolume(service, source, path, "id", is_stopped=True)
+                self.stopped.append((task["NodeID"], volume))
+        task["Sources"] = self._mount(SwarmService(self.services[service]), task["NodeID"])
+
     def nodes_of(self, service: str) -> list[str]:
         return sorted(task["NodeID"] for task in self.tasks if task["ServiceID"] == service)
 
@@ -141,7 +151,7 @@ class SimulatedSwarm:
     def list_nodes(self, nodes, sources=()):
         listings = {}
         for name in {node.name for node in nodes} - self.silent:
-            anonymous = [volume for node, volume in self.held if node == name]
+            anonymous = [volume for node, volume in (*self.held, *self.stopped) if node == name]
             for task in (each for each in self.tasks if each["NodeID"] == name):
                 for path, source in task["Sources"].items():
                     if source.startswith("anonymous"):
@@ -290,7 +300,9 @@ class SimulatedSwarm:
     def put_with_dockers_client(self, text: str) -> None:
         """Start the services as they are in the file."""
         for each in stack_of("shop", yaml.safe_load(text)).services:
-            self._put(ServiceRequest(each.name, each.spec))
+            self._put(
+                ServiceRequest(each.name, each.spec, id=each.name * (each.name in self.services))
+            )
         self.read_swarm()
 
     def _mount(self, service: SwarmService, node: str) -> dict[str, str]:

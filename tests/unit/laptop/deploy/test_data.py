@@ -183,6 +183,61 @@ def test_a_deployment_that_is_killed_while_it_carries_is_continued(swarm, monkey
     assert (swarm.files_of("shop_db", DATA), swarm.held) == ([{"row"}], [])
 
 
+def interrupt_and_scale_up(swarm):
+    """Leave what a deployment does that is killed once the service has stopped."""
+    node = swarm.nodes[swarm.nodes_of("shop_db")[0]]
+    swarm.hold_volume(node, swarm.list_nodes([node])[node.name].anonymous[0])
+    swarm.scale_to_zero("shop_db")
+    swarm.put_with_dockers_client(file(db()))
+
+
+def crash(swarm):
+    swarm.crash("shop_db")
+
+
+@pytest.mark.parametrize("stop", [interrupt_and_scale_up, crash])
+def test_a_stopped_tasks_data_is_carried_if_its_successor_has_none(swarm, stop):
+    swarm.put_with_dockers_client(file(db()))
+    write(swarm)
+    stop(swarm)
+    swarm.deploy(file(db()))
+    assert (swarm.files_of("shop_db", DATA), swarm.held) == ([{"row"}], [])
+
+
+@pytest.mark.parametrize("stop", [interrupt_and_scale_up, crash])
+@pytest.mark.parametrize("kept", ["row", "new"])
+def test_the_user_chooses_between_a_stopped_tasks_data_and_its_successors(swarm, stop, kept):
+    swarm.put_with_dockers_client(file(db()))
+    write(swarm)
+    stop(swarm)
+    swarm.files_of("shop_db", DATA)[0].add("new")
+    said = refusal(swarm, file(db()))
+    if kept == "row":
+        [key] = re.findall(r"^  nodeagent deploy demo f --switch-data (\S+)$", said, re.MULTILINE)
+        swarm.deploy(file(db()), switching=[f"shop_{key}"])
+    else:
+        volume, node = re.findall(r"docker volume rm -f (\S+)  # on (\w+)", said)[-1]
+        del swarm.disks[node][volume]
+        swarm.deploy(file(db()))
+    assert (swarm.files_of("shop_db", DATA), swarm.held) == ([{kept}], [])
+
+
+def test_no_option_chooses_among_several_stopped_tasks(swarm):
+    swarm.put_with_dockers_client(file(db()))
+    for _ in range(2):
+        write(swarm)
+        crash(swarm)
+    said = refusal(swarm, file(db()), switching=["shop_db"])
+    assert (said.count("cp -aT"), "--switch-data" in said) == (2, False)
+
+
+def test_a_service_with_the_data_of_a_stopped_task_is_not_pruned(swarm):
+    swarm.put_with_dockers_client(file(db()))
+    write(swarm)
+    crash(swarm)
+    assert "of a stopped task" in refusal(swarm, file(app()), prune=True)
+
+
 @pytest.mark.parametrize(
     ("before", "after", "words"),
     [

@@ -24,6 +24,7 @@ from nodeagent.shared.volumes.node_report import build_report
 KEYS = keys_of("demo")
 NODES = ("alder", "birch", "cedar")
 PIN = "node.labels.nodeagent.data.data==true"
+NO_STACK = {"com.docker.stack.namespace": ""}
 ORIGINAL = "100.0"  # the identity in the record, where shop_db has used the volume
 
 

@@ -8,16 +8,22 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.steps.disruption import dump_local_data, parse_local_data
+from nodeagent.machine.docker import data_on_node
+from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.new_files import has_new_file
-from nodeagent.shared.disruption import ClusterView, find_anonymous_data, objection
+from nodeagent.shared.disruption import (
+    ClusterView,
+    find_anonymous_data,
+    find_stopped_data,
+    objection,
+)
 from nodeagent.shared.records.volume_records import AnonymousVolume
 from nodeagent.shared.volumes.anonymous import find_written
 from nodeagent.shared.volumes.mounts import DISPOSABLE_LABEL
-from tests.unit.shared.volumes.cluster import cluster, service
+from tests.unit.shared.volumes.cluster import NO_STACK, cluster, service
 
 NAME = "a" * 64
-NO_STACK = {"com.docker.stack.namespace": ""}
 
 
 def write_after(path, earlier):
@@ -93,3 +99,109 @@ def test_no_command_is_printed_for_a_path_that_workers_cannot_be_told():
     assert refusal is not None
     assert "docker cp" in refusal.fix
     assert "$(x)" not in json.dumps(refusal.describe(""))
+
+
+# -- Stopped tasks
+
+TASK = {"com.docker.swarm.service.name": "db", "com.docker.swarm.task.id": "t"}
+CARRIED = {data_on_node.CARRY_LABEL: json.dumps({"service": "db"})}
+CONTAINERS: dict[str, dict[str, object]] = {
+    "running": {"Id": "id", "State": "running", "Labels": TASK},
+    "exited": {"Id": "id", "State": "exited", "Labels": TASK},
+    "not started": {"Id": "new", "State": "created", "Labels": TASK},
+    "holder": {"Id": "holder", "State": "created", "Labels": CARRIED},
+    "user's holder": {"Id": "holder", "State": "created", "Names": ["/db-old-data"]},
+}
+
+
+def on_disk(tmp_path, *, is_written):
+    """Return a volume with a file of the image, and the mount of a container that has started."""
+    data, started = tmp_path / "volumes" / NAME / "_data", tmp_path / "containers/id/hostname"
+    write_after(data / "README", tmp_path.parent.parent)
+    write_after(started, data / "README")
+    if is_written:
+        write_after(data / "rows", started)
+    mount = {"Type": "volume", "Name": NAME, "Destination": "/data", "RW": True}
+    volume = Volume({"Name": NAME, "Driver": "local", "Mountpoint": str(data)})
+    return volume, mount | {"Driver": "local", "Source": str(data)}
+
+
+@pytest.mark.parametrize(
+    ("containers", "is_written", "expected"),
+    [
+        (["exited"], True, [("t", False)]),
+        (["exited"], False, []),
+        (["not started"], True, []),
+        (["holder"], True, [("", True)]),
+        (["user's holder"], True, [("", True)]),
+        (["holder", "running"], True, [("t", True)]),
+        (["holder", "running"], False, []),
+    ],
+)
+def test_a_node_finds_the_data_of_a_stopped_task(tmp_path, containers, is_written, expected):
+    volume, mount = on_disk(tmp_path, is_written=is_written)
+    listed = [ListedContainer(CONTAINERS[each] | {"Mounts": [mount]}) for each in containers]
+    found = find_written(listed, {NAME: volume}, has_new_file)
+    assert found == tuple(AnonymousVolume("db", id_, NAME, "/data", held) for id_, held in expected)
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_deploy_sees_the_same_data_of_a_stopped_task(tmp_path, monkeypatch, is_written):
+    _, mount = on_disk(tmp_path, is_written=is_written)
+    answers = {
+        "/volumes": {"Volumes": []},
+        "/containers/json?all=1": [CONTAINERS["exited"] | {"Mounts": [mount], "ImageID": "i"}],
+    }
+    monkeypatch.setattr(data_on_node, "ask_engine", answers.__getitem__)
+    monkeypatch.setattr(data_on_node, "read_text", lambda _path: "")
+    found = data_on_node.volumes_and_containers([])["anonymous"]
+    assert [each["is_stopped"] for each in found] == [True] * is_written
+
+
+def stopped_view(*, desired="shutdown", is_held=False, name="shop_db", has_service=True, **options):
+    """alder reports the volume of a task that has this desired state, or is no longer listed."""
+    listed, tasks = service(name, **{"Source": ""} | options)
+    old = tasks[0].data | {"ID": "old", "DesiredState": desired, "Status": {"State": "failed"}}
+    tasks += [SwarmTask(old)] if desired else []
+    swarm = cluster(*[(listed, tasks)] * has_service).swarm
+    reported = {"alder": [AnonymousVolume(name, "old", NAME, "/data", is_held)]}
+    found = find_stopped_data(swarm, reported)
+    return ClusterView(local_data=parse_local_data(dump_local_data(found)))
+
+
+@pytest.mark.parametrize(
+    ("case", "is_data"),
+    [
+        pytest.param({}, True, id="crashed or replaced"),
+        pytest.param({"Source": "data"}, True, id="the service has a named volume now"),
+        pytest.param({"desired": "remove", "is_held": True}, True, id="held while it stops"),
+        pytest.param({"desired": "", "is_held": True}, True, id="held, and scaled to 0"),
+        pytest.param({"has_service": False, "is_held": True}, True, id="held, without a service"),
+        pytest.param({"desired": ""}, False, id="the Swarm has deleted it"),
+        pytest.param({"has_service": False}, False, id="deleted with its service"),
+        pytest.param({"labels": {DISPOSABLE_LABEL: "true"}}, False, id="disposable"),
+    ],
+)
+def test_the_data_of_a_stopped_task_counts_until_it_is_gone(case, is_data):
+    found = stopped_view(**case)
+    for disruption in ("drain", "leave"):
+        refusal = objection(found, "alder", disruption)
+        assert (refusal is not None) == is_data
+        assert refusal is None or f"docker volume rm -f {NAME}  # on alder" in refusal.fix
+    assert objection(found, "birch", "drain") is None
+
+
+@pytest.mark.parametrize(
+    ("case", "has_deploy", "has_copy", "has_update"),
+    [
+        ({}, True, False, False),
+        ({"Source": "data"}, False, True, False),
+        ({"name": "db", "labels": NO_STACK}, False, True, True),
+        ({"name": "db", "labels": NO_STACK, "replicas": 2}, False, True, False),
+    ],
+)
+def test_the_advice_for_a_stopped_task_fits_its_service(case, has_deploy, has_copy, has_update):
+    refusal = objection(stopped_view(**case), "alder", "drain")
+    assert refusal is not None
+    found = [words in refusal.fix for words in ("nodeagent deploy", "cp -aT", "--mount-add")]
+    assert found == [has_deploy, has_copy, has_update]
