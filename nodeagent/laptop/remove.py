@@ -220,7 +220,7 @@ def _describe(machine: Target, lost: LostNode | None, *, is_destroyed: bool) -> 
     if is_destroyed:
         return (
             f"{machine.name}: is only taken off the list, because the servers do not confirm that "
-            "it is down; they remove it once it has been gone for `reaper.after`"
+            "it is down; they remove it after `reaper.after`, unless it has a volume's only copy"
         )
     return (
         f"{machine.name}: its tasks move to other nodes, it leaves the cluster, and nodeagent is "

@@ -23,6 +23,7 @@ ReasonCode = Literal[
     "certificate-invalid",  # missing, for another node, expired, or not valid yet
     "other-gossip-key",  # Consul's keyring lacks the key of secrets.json
     "servers-missing",  # `recover` has removed them, and they are not replaced yet
+    "node-kept",  # it is gone, and is not removed, because it has the only copy of a volume
     # Of the Engine
     "options-record-damaged",  # it is not known which options in daemon.json are nodeagent's
     "options-rolled-back",  # the Engine did not run with the spec's options

@@ -530,7 +530,7 @@ class Reaper:
     after: str = spec_key(
         GRACE,
         "how long a node must be unreachable without interruption before it is removed. With "
-        "`never`, it stays in the cluster",
+        "`never`, or if it has the only copy of a volume, it stays in the cluster",
         "24h",
     )
     evidence: str | None = spec_key(

@@ -54,6 +54,8 @@ class MembersState:
     # The provider's objection to removing a node, by its name; "" for no objection. Nodes that it
     # was not asked about are missing.
     provider_objections: Mapping[str, str] = field(default_factory=dict)
+    # What each node whose grace period is over has the only copy of; missing if it has none.
+    only_copies: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     tokens: Mapping[str, Token] = field(default_factory=dict)  # by accessor
     policies: Mapping[str, str] = field(default_factory=dict)  # each one's digest, by name
 

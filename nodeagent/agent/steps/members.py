@@ -7,7 +7,8 @@ change here can be made twice without harm. The acting server
   replaced,
 - drains nodes that leave,
 - promotes workers that have become servers,
-- removes nodes that left, or that were gone for the whole grace period.
+- removes nodes that left, or that were gone for the whole grace period, unless they have the only
+  copy of a volume.
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
 again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down, and
@@ -51,17 +52,24 @@ from nodeagent.agent.steps.acting_server import (
 )
 from nodeagent.agent.steps.deferred import ADOPTED_META_KEY
 from nodeagent.core import json_records, paths, port_numbers
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_duration, majority
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.backups.restore_advice import directory_name
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.records import swarm_records
 from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.recovery_records import LostServers, laptop_command
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.locations import Locations
+from nodeagent.shared.volumes.only_copies import only_copies
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -71,6 +79,7 @@ WRONG_STATUS_GRACE_S = 60.0
 # For a worker whose token Consul has lost. Its agent then requests a new token.
 NEW_TOKEN_COMMAND = f"rm {paths.NODE_TOKEN}"
 MAX_NAMES = 5  # in one message
+MAX_VOLUME_NAMES = 2
 
 # Absence records: see `_update_absence_records`.
 WRITES_PER_GRACE_PERIOD = 100
@@ -87,10 +96,17 @@ class Absence:
     gone_s: Annotated[json_records.Seconds, json_records.Key("for_s")]
     # By that server's clock, in s since 1970.
     recorded_at: Annotated[json_records.Seconds, json_records.Key("at_s")]
+    is_kept: bool = False  # beyond its grace period, because it has the only copy of a volume
 
     def dump(self) -> str:
         # The time is rounded down: one in the future would look like a clock that was set back.
-        return json_records.dump(Absence(round(self.gone_s), int(self.recorded_at)))
+        return json_records.dump(Absence(round(self.gone_s), int(self.recorded_at), self.is_kept))
+
+
+def is_kept(keys: KvKeys, entries: Entries, node: str) -> bool:
+    """Whether a node stays a member only for its data. Nothing should wait for it to return."""
+    absence = json_records.parse(Absence, entries.get(keys.absence(node), ABSENT).value)
+    return absence is not None and absence.is_kept
 
 
 def observe(spec: NodeSpec, host: Host) -> MembersState | None:
@@ -126,6 +142,7 @@ def _observe_on_acting_server(
     tasks = _count_tasks_on_leaving_nodes(spec, host, state)
     foreign_members = _failed_foreign_members(spec, host, state)
     state = replace(state, tasks=tasks, failed_foreign_members=foreign_members)
+    state = replace(state, only_copies=_find_only_copies(spec, host, state))
     objections = {}
     for node in _overdue_nodes(spec, state):
         objections[node] = _provider_objection(spec, host, node)
@@ -177,7 +194,7 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     changes += _deregister_replaced(state)
     changes += map(RemoveFromConsul, state.failed_foreign_members)
     changes += _remove_old_entries(state)
-    changes += _demote_dead_managers(spec, state)
+    changes += list(_demote_dead_managers(spec, state)) or _demote_kept_manager(state)
     changes += _drain_leaving_nodes(spec, state)
     changes += _promote_server(spec, state)
     for node in _nodes_to_remove(spec, state):
@@ -190,14 +207,18 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
 
 
 def _with_notice(spec: NodeSpec, state: MembersState, plan: Plan) -> Plan:
-    """Add the notice about lost tokens, or else that about servers which `recover` has removed."""
+    """Add the most urgent notice: about lost tokens, lost servers, or a node that is kept."""
     if notice := _lost_tokens_notice(spec, state):
         return replace(plan, notice=notice)
     lost = json_records.parse(LostServers, state.entry(KvKeys(spec.key_prefix).lost_servers).value)
-    if lost is None or not lost.missing(state.voters):
-        return plan
-    notice = f"{lost.describe(state.voters)} (nodeagent diagnose explains this)"
-    return replace(plan, notice=notice, code="servers-missing")
+    if lost is not None and lost.missing(state.voters):
+        notice = f"{lost.describe(state.voters)} (nodeagent diagnose explains this)"
+        return replace(plan, notice=notice, code="servers-missing")
+    for node in state.only_copies:
+        remove = shell_command("nodeagent", "remove", directory_name(spec), node, "--destroyed")
+        notice = f"{_describe_kept(state, node)}; start it, or if it is permanently lost: {remove}"
+        return replace(plan, notice=notice, code="node-kept")
+    return plan
 
 
 def _summary(spec: NodeSpec, state: MembersState) -> str:
@@ -449,6 +470,22 @@ def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> 
     return tuple(names)
 
 
+def _find_only_copies(
+    spec: NodeSpec, host: Host, state: MembersState
+) -> dict[str, tuple[str, ...]]:
+    """Return `MembersState.only_copies`. The services are listed only if a node is overdue."""
+    nodes = [node for node, _, _ in _beyond_grace_period(spec, state)]
+    if not nodes:
+        return {}
+    swarm = SwarmListing.read(host) if state.swarm else SwarmListing((), (), ())
+    locations = Locations(swarm, KvKeys(spec.key_prefix), state.entries)
+    found = {}
+    for node in nodes:
+        if names := only_copies(locations, node, is_disposable=is_disposable(spec, state, node)):
+            found[node] = names
+    return found
+
+
 def _provider_objection(spec: NodeSpec, host: Host, node: str) -> str:
     """Ask the provider whether it still has a machine; return its objection to removal, or "".
 
@@ -575,6 +612,15 @@ def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Chang
             yield _demote(manager)
 
 
+def _demote_kept_manager(state: MembersState) -> Iterator[Change]:
+    """Demote one manager that is kept for its data. It is promoted again when it returns."""
+    for node in state.only_copies:
+        managers = swarm_nodes.managers(state.swarm_entries(node))
+        if managers and not _demotion_obstacle(state, managers):
+            yield from map(_demote, managers)
+            return
+
+
 # -- Absence records
 
 
@@ -599,19 +645,23 @@ def _absent_nodes(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Ab
             yield node, json_records.parse(Absence, state.entry(keys.absence(node)).value)
 
 
+def _beyond_grace_period(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Absence, int]]:
+    """Yield each node that has been gone for its whole grace period, its record and that period."""
+    for node, absence in _absent_nodes(spec, state):
+        grace_s = _grace_period_s(spec, state, node)
+        if absence and grace_s is not None and _gone_for_s(state, absence, grace_s) >= grace_s:
+            yield node, absence, grace_s
+
+
 def _overdue_nodes(spec: NodeSpec, state: MembersState) -> Iterator[str]:
-    """Yield the nodes that have been gone for the whole grace period.
+    """Yield the nodes that have been gone for the whole grace period, and are not kept for data.
 
     If the provider is queried as well (`reaper.evidence`), a node is yielded only once per
     interval: that program is slow, and may object for days.
     """
-    for node, absence in _absent_nodes(spec, state):
-        grace_s = _grace_period_s(spec, state, node)
-        if absence is None or grace_s is None:
-            continue
-        is_over = _gone_for_s(state, absence, grace_s) >= grace_s
+    for node, absence, grace_s in _beyond_grace_period(spec, state):
         is_check_due = spec.reaper.evidence is None or _is_write_due(state, absence, grace_s)
-        if is_over and is_check_due:
+        if is_check_due and node not in state.only_copies:
             yield node
 
 
@@ -655,7 +705,9 @@ def _update_absence_records(spec: NodeSpec, state: MembersState) -> Iterator[Cha
             continue
         if _is_being_removed(state, node):
             continue
-        if _is_write_due(state, absence, grace_s):
+        is_kept_now = node in state.only_copies
+        is_count_due = not is_kept_now and _is_write_due(state, absence, grace_s)
+        if is_count_due or is_kept_now != absence.is_kept:
             gone_s = _gone_for_s(state, absence, grace_s)
             reason = _describe_absence(spec, state, node, gone_s)
             yield _write_absence(keys, state, node, gone_s, reason)
@@ -668,7 +720,9 @@ def _is_being_removed(state: MembersState, node: str) -> bool:
 
 
 def _describe_absence(spec: NodeSpec, state: MembersState, node: str, gone_s: float) -> str:
-    """Describe how long a node has been gone, or why the provider objects to removing it."""
+    """Describe how long a node has been gone, or why it is not removed."""
+    if node in state.only_copies:
+        return _describe_kept(state, node)
     objection = state.provider_objections.get(node)
     if not objection:
         return f"{node} has been gone for {format_duration(gone_s)}"
@@ -676,12 +730,17 @@ def _describe_absence(spec: NodeSpec, state: MembersState, node: str, gone_s: fl
     return reason + objection[:100]
 
 
+def _describe_kept(state: MembersState, node: str) -> str:
+    names = safe_line(join_first(state.only_copies[node], MAX_VOLUME_NAMES))
+    return f"{node} is gone, and stays a member, because it has the only copy of {names}"
+
+
 def _write_absence(
     keys: KvKeys, state: MembersState, node: str, gone_s: float, reason: str
 ) -> Change:
     key = keys.absence(node)
     seen_index = state.entry(key).index
-    absence = Absence(gone_s, recorded_at=state.now)
+    absence = Absence(gone_s, recorded_at=state.now, is_kept=node in state.only_copies)
     return UpdateRecord(key, absence.dump(), seen_index, reason)
 
 
@@ -691,6 +750,9 @@ def _absence_summaries(spec: NodeSpec, state: MembersState) -> Iterator[str]:
         grace_s = _grace_period_s(spec, state, node)
         if grace_s is None or absence is None:
             yield f"{node} is gone, and stays a member: reaper.after is never"
+            continue
+        if node in state.only_copies:
+            yield _describe_kept(state, node)
             continue
         gone_s = _gone_for_s(state, absence, grace_s)
         summary = (

@@ -534,7 +534,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
     # Workers whose tokens Consul has lost: see agent/steps/members.py.
     members = find_step(facts, "members")
     orphaned_workers = members.get("notice")
-    if orphaned_workers and members.get("code") != "servers-missing":
+    if orphaned_workers and members.get("code") not in ("servers-missing", "node-kept"):
         cause = orphaned_workers.partition("; ")[0]
         yield warning(
             cause=cause,

@@ -108,9 +108,13 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
     if down:
         named = down[:MAX_NAMES]
         names = ", ".join(f"{node['name']} ({node['state']})" for node in named)
+        evidence = [f"docker node ls: {node['name']} {node['state']}" for node in named]
+        members = find_step(facts, "members")
+        if members.get("code") == "node-kept":
+            evidence.insert(0, members.get("notice", ""))
         yield warning(
             cause=f"{len(down)} of {len(nodes)} nodes of the Swarm are not ready: {names}",
-            evidence=tuple(f"docker node ls: {node['name']} {node['state']}" for node in named),
+            evidence=tuple(evidence),
             fix=tuple(_removals(facts, named)),
         )
     yield from _promoted_workers(facts, nodes)

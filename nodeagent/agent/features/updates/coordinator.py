@@ -27,7 +27,7 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.features.updates.due import choose_release
 from nodeagent.agent.features.updates.window import is_window_open
-from nodeagent.agent.steps import acting_server, swarm_mode
+from nodeagent.agent.steps import acting_server, members, swarm_mode
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
@@ -107,7 +107,7 @@ def observe_cluster(
     keys = KvKeys(spec.key_prefix)
     slot_entry = cluster.entry(keys.update_slot)
     reports = {}
-    for node in acting_server.node_names(spec, cluster):
+    for node in _expected_nodes(spec, cluster):
         report = UpdateReport.parse(cluster.entry(keys.update_report(node)).value)
         if report is not None:
             reports[node] = report
@@ -270,13 +270,7 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     cluster = state.cluster
     if old := too_old_nodes(cluster.registered):
         return f"{old[0]} to run nodeagent {OLDEST_RELEASE}"
-    away = []
-    for node in acting_server.node_names(spec, cluster):
-        entry = state.swarm_entry(node)
-        is_in_swarm = entry is None or not swarm_nodes.is_missing(entry.state)
-        if node not in cluster.alive or not is_in_swarm:
-            away.append(node)
-    if away:
+    if away := awaited_nodes(spec, state):
         return f"{', '.join(away)} to be back"
     if state.lock.entry.session:
         return f"{state.lock.holders[0].node} to be in service again"
@@ -287,6 +281,23 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
         return f"{first} to be ready"
     objection = _objection_to_update(spec, state, first)
     return objection.message if objection else ""
+
+
+def awaited_nodes(spec: NodeSpec, state: RollingUpdateState) -> list[str]:
+    """Return the nodes that are away, and have to be back before the next update."""
+    away = []
+    for node in _expected_nodes(spec, state.cluster):
+        entry = state.swarm_entry(node)
+        is_in_swarm = entry is None or not swarm_nodes.is_missing(entry.state)
+        if node not in state.cluster.alive or not is_in_swarm:
+            away.append(node)
+    return away
+
+
+def _expected_nodes(spec: NodeSpec, cluster: acting_server.MembersState) -> list[str]:
+    """Return all nodes but those that would have been removed, if it were not for their data."""
+    keys, nodes = KvKeys(spec.key_prefix), acting_server.node_names(spec, cluster)
+    return [node for node in nodes if not members.is_kept(keys, cluster.entries, node)]
 
 
 def too_old_nodes(registered: Mapping[str, Service]) -> list[str]:

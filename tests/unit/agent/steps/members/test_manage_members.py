@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, preview, run_cycle
+from nodeagent.agent.features.updates import coordinator
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls, members
 from nodeagent.agent.steps.acls import forget_now
-from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.agent.steps.acting_server import MembersState, observe_servers
 from nodeagent.agent.steps.members import Absence
 from nodeagent.core import quantities
 from nodeagent.core.errors import HostError
@@ -503,6 +505,53 @@ def test_an_idle_cluster_has_nothing_to_do() -> None:
     assert summary(world) == "nodes: 4, and none is gone"
     assert summary(world, "server12") == "server11 manages the members"
     assert not any("gone" in key for key in world.kv)
+
+
+def with_a_volume(world: World, name: str) -> None:
+    machine, directory = world.machines[name], "/var/lib/docker/volumes/shop_db/_data"
+    machine.files.texts[Path(directory)] = ""
+    machine.engine.volume_entries = (
+        {"Name": "shop_db", "Driver": "local", "Mountpoint": directory},
+    )
+    rounds(world, 3)
+
+
+@pytest.mark.parametrize("name", ["worker21", "server13"])
+def test_a_node_with_the_only_copy_of_a_volume_stays_and_can_return(name: str) -> None:
+    world = cluster("1m")
+    with_a_volume(world, name)
+    before = traces_of(world, name)
+    world.machines[name].lose_power()
+    wait_out(world, 300)
+    kept = {"swarm worker", *before} - {"swarm manager", "member"}  # gossip forgets it anyway
+    assert kept <= set(traces_of(world, name))
+    assert summary(world).endswith("stays a member, because it has the only copy of shop_db")
+    later(world, DAY_S)
+    assert rounds(world, 2) == [], "nothing is written while it stays away"
+
+    first = world.machines["server11"]
+    state = coordinator.observe_cluster(first.spec, first.host, observe_servers(first.host))
+    assert coordinator.awaited_nodes(first.spec, state) == []
+
+    world.machines[name].boot()
+    wait_out(world, 150)
+    assert cycle(world.machines[name]).is_ready
+    assert set(before) <= set(traces_of(world, name))
+    assert summary(world) == "nodes: 4, and none is gone"
+
+
+def test_a_node_that_is_kept_for_its_data_can_be_removed_on_purpose() -> None:
+    world = cluster("1m")
+    with_a_volume(world, "worker21")
+    swarm_id = world.machines["worker21"].engine.node_id
+    world.destroy("worker21")
+    wait_out(world, 300)
+    first = world.machines["server11"]
+    [result] = [each for each in cycle(first).results if each.name == "members"]
+    assert result.notice.endswith("lost: nodeagent remove demo worker21 --destroyed")
+    first.host.consul.transact(Op("set", KEYS.leaving("worker21"), f"left {swarm_id}"))
+    wait_out(world, 90)
+    assert traces_of(world, "worker21") == []
 
 
 def test_a_destroyed_worker_leaves_no_trace_after_the_grace_period() -> None:
