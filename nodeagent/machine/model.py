@@ -223,6 +223,27 @@ class LogEnd:
 
 
 @frozen_dataclass
+class SwarmObjects:
+    """What placement depends on, read from a manager's log, in the form of the Engine's API."""
+
+    nodes: tuple[JsonObject, ...] = ()
+    services: tuple[JsonObject, ...] = ()
+    tasks: tuple[JsonObject, ...] = ()
+
+
+@frozen_dataclass
+class Pin:
+    """The changes that keep a service on the nodes that have its data."""
+
+    service: str
+    service_id: str
+    constraint: str
+    limit: int = 0  # its new `max_replicas_per_node`; 0: unchanged
+    label: str = ""  # that the constraint requires
+    unlabelled_ids: tuple[str, ...] = ()  # of the nodes that get this label
+
+
+@frozen_dataclass
 class SwarmFiles:
     """The Swarm state that an Engine has stored below `<data-root>/swarm`."""
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import pairwise
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.model import JsonObject, SwarmObjects
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
@@ -39,6 +39,11 @@ class SwarmListing:
         """List the Swarm on a manager; raises HostError."""
         engine = host.engine
         return cls(engine.swarm_services(), engine.swarm_service_tasks(), engine.swarm_nodes())
+
+    @classmethod
+    def of(cls, objects: SwarmObjects) -> SwarmListing:
+        services, tasks = map(SwarmService, objects.services), map(SwarmTask, objects.tasks)
+        return cls(list(services), list(tasks), list(map(SwarmNode.from_api, objects.nodes)))
 
     @cached_property
     def by_name(self) -> dict[str, SwarmService]:

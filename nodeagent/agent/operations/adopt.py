@@ -14,6 +14,7 @@ from nodeagent.agent.converge.changes import DisableUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.request import DrainClient, ReportProgress, local_drain_client
 from nodeagent.agent.loop import local_loop
+from nodeagent.agent.operations import pinning
 from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.agent.steps import node_spec
 from nodeagent.agent.steps.disruption import read_lock
@@ -29,6 +30,8 @@ from nodeagent.shared.maintenance_lock import RESTART, describe_user
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Adoption
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.pin_plan import PinPlan
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec, load
 
@@ -81,7 +84,7 @@ class Autolock:
 def adopt(
     host: Host, spec_file: Path, secrets_file: Path | None, say: ReportProgress, *, is_plan: bool
 ) -> None:
-    """Record the adoption and install nodeagent. The agent does the rest."""
+    """Pin the services, record the adoption and install nodeagent. The agent does the rest."""
     node = load(spec_file, Spec)
     adoption = adoption_record(node, host)
     say(
@@ -89,7 +92,12 @@ def adopt(
         "gets nodeagent and a Consul. Its Engine, with its options and its role in the Swarm, "
         "stays as it is until `nodeagent adopt --options`."
     )
+    pins = pinning.plan(host, SwarmListing.read(host)) if node.role == "server" else PinPlan()
+    for line in pins.lines:
+        say(line)
     if not is_plan:
+        if pins.pins:
+            pinning.ensure(host, pins.pins)
         host.files.make_private_directory(paths.STATE)
         host.files.write(paths.ADOPTED, adoption.dump(), 0o600)
         install.install(host, spec_file, secrets_file)

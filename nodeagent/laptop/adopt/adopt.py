@@ -16,7 +16,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
-from nodeagent.laptop import encryption
+from nodeagent.laptop import encryption, pinning
 from nodeagent.laptop.adopt.survey import (
     INSPECT_SCRIPT,
     AdoptionCandidate,
@@ -40,6 +40,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.swarm_records import Adoption
+from nodeagent.shared.volumes.pin_plan import PinPlan
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
@@ -147,12 +148,14 @@ class Adopter:
         request = BootstrapRequest(self.name, all_targets, find_program)
         running = [server.target for server in survey.servers if server.facts.is_installed]
         cluster = None if running else self._new_cluster(survey, request)
-        for paragraph in survey.describe(cluster):
+        pins = self._plan_pins(survey)
+        for paragraph in survey.describe(cluster, pins.lines):
             self.print_paragraph(paragraph)
         if is_plan:
             self.ssh.say(PLAN_ENDING)
             return
 
+        pinning.ensure(self.ssh, survey.servers[0].target, pins.pins, self.ssh.clock)
         targets = [member.target for member in survey.new_members]
         if cluster is None:
             staged = self.ssh.node_files.from_server(running[0], targets)
@@ -169,6 +172,13 @@ class Adopter:
         self._write_directory(all_targets, request.servers[0])
         self.ssh.say("The nodes are ready.")
         print_next_steps(self.ssh.directory, self.ssh.say)
+
+    def _plan_pins(self, survey: AdoptionSurvey) -> PinPlan:
+        if not survey.manager.services:
+            return PinPlan()
+        swarm = pinning.list_swarm(self.ssh, survey.servers[0].target)
+        machines = {member.swarm_node.name: member.target for member in survey.members}
+        return pinning.plan(self.ssh, swarm, machines)
 
     def _write_directory(self, nodes: Sequence[Target], server: Target) -> None:
         """Write cluster.yaml from this server's spec, and add the nodes to the list."""

@@ -121,10 +121,10 @@ class AdoptionSurvey:
         if obstacles:
             raise RefusedError("; ".join(obstacles))
 
-    def describe(self, cluster: Cluster | None) -> Iterator[str]:
+    def describe(self, cluster: Cluster | None, pins: Sequence[str] = ()) -> Iterator[str]:
         """Yield the report of what was found and what will change, paragraph by paragraph.
 
-        `cluster` is None if the cluster is already running.
+        `cluster` is None if the cluster is already running. `pins` are the lines of a `PinPlan`.
         """
         manager = self.manager
         yield f"Swarm {manager.swarm_id}; nodes: {len(manager.nodes)}, services: {manager.services}"
@@ -139,9 +139,10 @@ class AdoptionSurvey:
                 "servers, and take backups. Old images are removed when disk space is low."
             )
             yield (
-                "Not changed: the Swarm's id, tokens and addresses, your labels, its services and "
+                "Not changed: the Swarm's id, tokens and addresses, your labels, the running "
                 "tasks, and the Engines and their options."
             )
+        yield from pins
         if cluster is not None:
             yield from _describe_later_changes(self.members, cluster)
         yield from self._warnings(cluster)

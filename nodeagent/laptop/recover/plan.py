@@ -17,7 +17,7 @@ from nodeagent.core.errors import RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.machine.model import LogEnd, short_hostname
+from nodeagent.machine.model import LogEnd, Pin, short_hostname
 from nodeagent.shared.records.recovery_records import (
     EngineSurvey,
     RecoveryTask,
@@ -233,11 +233,11 @@ class Situation:
         # A member of the Raft must keep its log. At a new address, its agent joins again.
         return RecoveryTask("restart-engine") if swarm.is_expired else None
 
-    def lead_tasks(self) -> Tasks:
+    def lead_tasks(self, pins: tuple[Pin, ...] = ()) -> Tasks:
         source = self.swarm_source
         if self.swarm_leader or source is None:
             return {}
-        return {source: RecoveryTask("lead-swarm", self.addresses[source])}
+        return {source: RecoveryTask("lead-swarm", self.addresses[source], pins=pins)}
 
     def forget_tasks(self, names: Iterable[str]) -> Tasks:
         """Return the task that removes these servers, and any manager that matches no machine."""
@@ -403,8 +403,8 @@ class Situation:
         if swarm is not None:
             yield _describe_log("the Swarm", swarm.log_end, has_leader=swarm.has_leader)
 
-    def describe_plan(self, services_with_volumes: Mapping[Target, Sequence[str]]) -> Iterator[str]:
-        """Yield a sentence for each planned action."""
+    def describe_plan(self, pins: Sequence[str]) -> Iterator[str]:
+        """Yield a sentence for each planned action. `pins` are the lines of a `PinPlan`."""
         yield from self._describe_consul()
         for server, copy in self.set_aside.items():
             yield one_line(
@@ -415,12 +415,7 @@ class Situation:
             yield f"The Swarm continues from {source.name}, which has its newest log."
         if restarted := [*self.lead_tasks(), *self.follow_tasks()]:
             yield f"Docker restarts on {_names(restarted)}, with the containers there."
-        for machine in restarted:
-            if names := ", ".join(services_with_volumes[machine]):
-                yield one_line(
-                    f"These services have volumes on {machine.name}, and can start on another node "
-                    f"without them unless a constraint pins them: {names}."
-                )
+        yield from pins
         if workers := self.token_tasks():
             yield f"Consul has lost the tokens of {_names(workers)}, and issues new ones."
         if workers := self.gossip_tasks():

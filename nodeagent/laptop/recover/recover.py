@@ -18,7 +18,7 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
-from nodeagent.laptop import volumes
+from nodeagent.laptop import pinning, volumes
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.node import UNPACKED_RELEASE
@@ -45,6 +45,8 @@ from nodeagent.shared.records.recovery_records import (
     RecoveryTask,
     Survey,
 )
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.pin_plan import UNREADABLE_LOG, PinPlan
 from nodeagent.spec.address import IPV4, NoAddress, cluster_address
 
 ELECTION_TIMEOUT_S = 30.0  # managers start an election 10 to 20 s after losing their leader
@@ -107,7 +109,7 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
         return _end_without_work(recovery, situation, is_plan=request.is_plan)
     situation.check()
     recovery.plan_specs(situation)
-    for line in situation.describe_plan(recovery.services_with_volumes):
+    for line in situation.describe_plan(recovery.plan_pins(situation).lines):
         cluster.say(line)
 
     lost = list(situation.lost)
@@ -210,6 +212,7 @@ class Recovery:
     states: Mapping[Target, NodeState]
     silent: Mapping[Target, str]
     # Uploaded to nodes that do not know a task, as those of 0.6.0 do not know `survey-copies`.
+    # Those of 0.7.0 get it for `survey-log`, and would otherwise ignore the pins in `lead-swarm`.
     _releases: dict[Target, str] = field(default_factory=dict)
 
     @classmethod
@@ -233,9 +236,21 @@ class Recovery:
     def cluster(self) -> RemoteCluster:
         return self.pusher.cluster
 
-    @property
-    def services_with_volumes(self) -> dict[Target, Sequence[str]]:
-        return {machine: state.services_with_volumes for machine, state in self.states.items()}
+    def plan_pins(self, situation: Situation) -> PinPlan:
+        """Plan the pins, if the recovery restarts an Engine or removes a server."""
+        source = situation.swarm_source
+        moves_tasks = situation.lead_tasks() or situation.follow_tasks() or situation.lost
+        if source is None or not moves_tasks:
+            return PinPlan()
+        if situation.swarm_leader:
+            swarm = pinning.list_swarm(self.cluster, source)
+        elif objects := self._ask("survey-log", source).objects:
+            swarm = SwarmListing.of(objects)
+        else:
+            return UNREADABLE_LOG
+        running = [each for each in situation.surveys if situation.swarm(each).is_running]
+        machines = {situation.surveys[each].name: each for each in running}
+        return pinning.plan(self.cluster, swarm, machines)
 
     def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
         """Return lines about the nodes that could not be recovered, with the commands for them."""
@@ -304,22 +319,27 @@ class Recovery:
             situation = self.survey_settled()  # the managers may elect a leader on their own
             situation.check()
         rollout = self.plan_specs(situation)
+        pins = self.plan_pins(situation).pins
+        if situation.swarm_leader:
+            lock.confirm()
+            pinning.ensure(self.cluster, situation.swarm_leader, pins, self.cluster.clock)
         followers = situation.follow_tasks()
         run_tasks(followers)
         self.pusher.install_without_waiting(rollout, lock)
 
         present = self._survey_consul(situation)
         if present.consul_source is None:  # a server in no Swarm would then begin another one
-            run_tasks(situation.lead_tasks())
+            run_tasks(situation.lead_tasks(pins))
         for stage in present.consul_stages():
             run_tasks(stage)
         self._wait("Consul to have a leader", "survey-consul", _servers_without_consul)
-        run_tasks(situation.lead_tasks())
+        run_tasks(situation.lead_tasks(pins))
         managers = [each for each in situation.servers if each in followers]
         joining = [each for each in managers if followers[each].action == "follow-swarm"]
         run_tasks(dict.fromkeys(joining, RecoveryTask("restart-engine")))
 
         present = self._wait("the Swarm to have a leader", "survey", _servers_without_swarm)
+        pinning.ensure(self.cluster, present.servers[0], pins, self.cluster.clock)
         run_tasks(present.forget_tasks(situation.lost))
         run_tasks(present.token_tasks())
         run_tasks(present.gossip_tasks(situation.lost.values()))

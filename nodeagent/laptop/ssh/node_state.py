@@ -51,7 +51,6 @@ class NodeState:
     is_swarm_leader: bool = False
     lacks_nft: bool = False
     boot_id: str = ""
-    services_with_volumes: tuple[str, ...] = ()  # that run on it
 
     @property
     def is_node(self) -> bool:

@@ -104,7 +104,11 @@ def _sharing(named: "list[Any]", services: "list[Any]") -> "list[Any]":
 
 
 def _data_keys(service: Any) -> "set[str]":
-    """Return the names of a service's volumes, and "/" if it mounts any path of a node."""
+    """Return the names of a service's volumes, and "/" if it mounts any path of a node.
+
+    This only limits which tasks are listed, so it errs on the side of more. What is data is decided
+    on the user's computer.
+    """
     keys = set()
     container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
     for mount in container.get("Mounts") or ():

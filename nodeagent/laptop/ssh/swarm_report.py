@@ -6,7 +6,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
+from nodeagent.laptop.ssh.cluster import ShellAccess, read_record
 from nodeagent.machine.docker.responses import (
     parse_swarm_node,
     parse_swarm_service,
@@ -50,7 +50,7 @@ class SwarmReport:
         return parse_swarm_task(task)
 
 
-def read_swarm(cluster: RemoteCluster, server: Target, *about: str) -> SwarmReport:
+def read_swarm(cluster: ShellAccess, server: Target, *about: str) -> SwarmReport:
     """Return all nodes and services; raises HostError.
 
     With names of stacks, services or tasks, it has only the tasks of those, and of the services

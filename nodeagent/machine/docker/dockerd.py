@@ -20,7 +20,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.model import CommandWord, SwarmFiles
+from nodeagent.machine.model import CommandWord, Pin, SwarmFiles, SwarmObjects
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
 
@@ -164,11 +164,17 @@ class Dockerd:
         with _as_host_error("read", directory):
             return raft_wal.describe(directory)
 
-    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+    def swarm_objects(self, directory: Path) -> SwarmObjects:
+        from nodeagent.machine.swarm import raft_objects, raft_wal
+
+        with _as_host_error("read the log in", directory):
+            return raft_objects.list_objects(raft_wal.read(directory, ""))
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
         from nodeagent.machine.swarm import raft_wal
 
         with _as_host_error("rewrite the log in", directory):
-            raft_wal.rewrite(directory, endpoint)
+            raft_wal.rewrite(directory, endpoint, pins)
 
     def renew_swarm_certificate(self, directory: Path) -> None:
         from nodeagent.machine.swarm import raft_wal

@@ -10,7 +10,7 @@ leader.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from threading import Event
 from typing import Any, Protocol
@@ -27,7 +27,9 @@ from nodeagent.machine.model import (
     JsonObject,
     LogSettings,
     ManagerInfo,
+    Pin,
     SwarmFiles,
+    SwarmObjects,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -61,7 +63,10 @@ class EngineProgram(Protocol):
     def swarm_files(self, directory: Path) -> SwarmFiles:
         """Describe `<data-root>/swarm` of an Engine that is in a native Swarm."""
 
-    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+    def swarm_objects(self, directory: Path) -> SwarmObjects:
+        """List the Swarm from a manager's log, which needs no leader; it fails with autolock."""
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
         """Make a stopped manager the only one of its Swarm, at `ip:port`; it keeps its id."""
 
     def renew_swarm_certificate(self, directory: Path) -> None:

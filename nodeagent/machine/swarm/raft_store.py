@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from nodeagent.machine.model import Pin
 from nodeagent.machine.swarm import protobuf
 
 # For each kind of object, its field number in `StoreSnapshot` and in `StoreAction`.
@@ -69,6 +70,9 @@ class SwarmStore:
             else:
                 self.objects[key] = content
 
+    def of_kind(self, kind: str) -> list[bytes]:
+        return [content for key, content in self.objects.items() if key[0] == _KINDS[kind][0]]
+
     def version(self, kind: str, id_: str) -> int:
         """Return an object's `Version.Index`; -1 if it does not exist."""
         content = self._find_object(kind, id_)
@@ -90,9 +94,7 @@ class SwarmStore:
         A global service has a replica on each node.
         """
         is_complete = {}
-        tasks = [
-            content for (kind, _), content in self.objects.items() if kind == _KINDS["task"][0]
-        ]
+        tasks = self.of_kind("task")
         own = [each for each in tasks if protobuf.bytes_field(each, 4) == service_id.encode()]
         for task in sorted(own, key=_created_at):
             replica = protobuf.int_field(task, 5) or protobuf.bytes_field(task, 6)
@@ -156,6 +158,19 @@ class SwarmStore:
         """Return a copy in which a service has one more placement constraint."""
         placement = protobuf.message((1, constraint.encode()))
         return self._with_merged("service", service_id, (3, 2, 5), placement)
+
+    def with_pin(self, pin: Pin) -> SwarmStore:
+        """Return a copy in which a service is pinned. Its version stays, and so do its tasks.
+
+        Those without a node are dropped, because a task keeps the constraints that it began with.
+        """
+        store = self.with_constraint(pin.service_id, pin.constraint)
+        if pin.limit:
+            limit = protobuf.message((4, pin.limit))
+            store = store._with_merged("service", pin.service_id, (3, 2, 5), limit)
+        for node_id in pin.unlabelled_ids:
+            store = store.with_node_label(node_id, pin.label, "true")
+        return store.without_unassigned_tasks(pin.service_id)
 
     def without_unassigned_tasks(self, service_id: str) -> SwarmStore:
         """Return a copy without the tasks of a service that have no node yet."""

@@ -1,7 +1,7 @@
 """Reads a running manager's Raft state below `<data-root>/swarm`, and writes it for a new one.
 
-For `recover`, it also rewrites a stopped manager's log with a new address, and renews its
-certificate.
+For `recover`, it also rewrites a stopped manager's log with a new address or pins, and renews
+its certificate.
 
 The Swarm's state is its newest snapshot plus the later entries of the write-ahead log (WAL). Each
 entry is one transaction, so wherever reading stops, the result is a state that the Swarm has had.
@@ -33,7 +33,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.model import LogEnd, SwarmFiles
+from nodeagent.machine.model import LogEnd, Pin, SwarmFiles
 from nodeagent.machine.pki.certificate import BACKDATE_S
 from nodeagent.machine.pki.seeds import CURVE
 from nodeagent.machine.swarm import protobuf
@@ -187,10 +187,11 @@ def describe(directory: Path) -> SwarmFiles:
     )
 
 
-def rewrite(directory: Path, endpoint: str) -> None:
+def rewrite(directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
     """Replace a stopped manager's log, atomically, by one in which it is alone at `endpoint`."""
     wal_key = _wal_keys((directory / _KEY).read_text("ascii"), "")[0]
-    files = _log_files(read(directory, ""), describe(directory).node_id, endpoint, wal_key)
+    store = functools.reduce(SwarmStore.with_pin, pins, read(directory, ""))
+    files = _log_files(store, describe(directory).node_id, endpoint, wal_key)
     staged = directory / "nodeagent-new"
     shutil.rmtree(staged, ignore_errors=True)  # of a run that was killed
     (staged / "raft").mkdir(0o700, parents=True)

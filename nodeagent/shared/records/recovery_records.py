@@ -11,12 +11,13 @@ from typing import Literal, TypeVar
 
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Interface, LogEnd, SwarmFiles
+from nodeagent.machine.model import Interface, LogEnd, Pin, SwarmFiles, SwarmObjects
 
 Action = Literal[
     "survey",
     "survey-consul",  # of servers; an Engine without a leader takes 20 s to answer
     "survey-copies",  # also finds a copy of the Swarm's state that was set aside
+    "survey-log",  # also lists the services in the Swarm's log, or in that copy
     "put-back-swarm",
     "lead-consul",
     "follow-consul",
@@ -29,7 +30,7 @@ Action = Literal[
     "renew-token",
     "redirect-gossip",
 ]
-SURVEYS: tuple[Action, ...] = ("survey", "survey-consul", "survey-copies")
+SURVEYS: tuple[Action, ...] = ("survey", "survey-consul", "survey-copies", "survey-log")
 # With at least this many servers, Consul corrects their Raft addresses once it has a leader.
 MIN_SELF_CORRECTING_SERVERS = 3
 # How long a request that Consul leaves unanswered is repeated. While Consul tries to send a changed
@@ -94,6 +95,7 @@ class RecoveryTask:
     log_end: LogEnd | None = None  # of the Swarm log to discard; any other log is kept
     servers: tuple[str, ...] = ()  # lost servers: names to remove, or addresses to redirect
     node_ids: tuple[str, ...] = ()  # of lost managers
+    pins: tuple[Pin, ...] = ()  # to write into the Swarm's log before it continues
 
 
 @frozen_dataclass
@@ -165,3 +167,4 @@ class Survey:
     connections: Mapping[str, bool] = field(default_factory=dict)
     set_aside: SetAsideSwarm | None = None  # by `recover`; only for `survey-copies`
     quarantined: tuple[SetAsideSwarm, ...] = ()  # at boot, because the disk is a copy
+    objects: SwarmObjects | None = None  # only for `survey-log`

@@ -27,7 +27,7 @@ from tests.lab.clusters.handmade_swarm import (
 from tests.lab.observers import traffic
 from tests.lab.rig import images, pages, releases
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios import backups
+from tests.lab.scenarios import backups, volumes
 
 MANAGERS = {"alder": "10.10.9.11", "birch": "10.10.9.12", "cedar": "10.10.9.13"}
 WORKERS = {"daisy": "10.10.9.21", "elder": "10.10.9.22"}
@@ -280,3 +280,43 @@ def test_a_swarm_that_the_last_release_adopted_is_upgraded_and_given_back(
     pair.laptop.must("nodeagent uninstall demo --yes")
     assert_without_nodeagent(pair)
     assert (pair.containers(), pair.files(), swarm_of(manager)) == (containers, files, swarm)
+
+
+@pytest.mark.parametrize("where", ["laptop", "manager"])
+def test_services_with_data_are_pinned_without_a_restart(pair: Handmade, where: str) -> None:
+    manager = pair["alder"]
+    cluster.on_all(list(pair.machines.values()), "mkdir /srv/data")
+    options = {
+        "named": "--mount src=named,dst=/data",
+        "bound": "--mount type=bind,src=/srv/data,dst=/data",
+        "each": "--replicas 2 --mount src=each,dst=/data",
+        "unnamed": "--constraint node.role==manager --mount dst=/data",
+    }
+    for name, own in options.items():
+        writes = f"{cluster.BOX_IMAGE} sh -c 'sleep 1; date >/data/row; exec sleep 1d'"
+        manager.sh(f"{volumes.CREATE} --name {name} {own} --stop-signal KILL {writes}")
+    traffic.wait_running(manager, {"watcher": 2, "named": 1, "bound": 1, "each": 2, "unnamed": 1})
+    volumes.run_in(manager, "unnamed", "touch", "/data/row")
+    containers = pair.containers()
+
+    if where == "laptop":
+        swarm = swarm_of(manager)
+        said = pair.laptop.must(command("--plan", manager))
+        assert swarm_of(manager) == swarm
+        pair.laptop.must(command("", manager))
+    else:
+        file = cluster.cluster_file(pair.lab, servers=1, join=[manager.address])
+        for staged in user_data.parse_files(cluster.user_data(file, "server"))[:2]:
+            manager.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
+        manager.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
+        adopt = "cd /root; python3 nodeagent.pyz adopt --spec node.yaml --secrets secrets.json"
+        said = manager.sh(adopt, timeout_s=120)
+        cluster.wait_ready([manager])
+    said = " ".join(said.split())
+    assert "unnamed has data in an anonymous volume at /data" in said
+    for name in ("named", "bound", "each"):
+        assert f"{name} is pinned to its data on" in said
+        placement = "{{json .Spec.TaskTemplate.Placement}}"
+        found = json.loads(manager.sh(f"docker service inspect -f '{placement}' {name}"))
+        assert (len(found["Constraints"]), found["MaxReplicas"]) == (1, 1)
+    assert pair.containers() == containers

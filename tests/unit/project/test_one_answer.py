@@ -57,6 +57,7 @@ ALLOWED = {
     "departure": _LEAVE,
     "install": _NO_DAEMON,
     "images": "the machine is in no cluster",
+    "pinning": "it only adds a label to a node",
     "recover": "the quorum is lost already",
     "recovery_changes": "only `recover` and `recovery_tasks` apply them",
     "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",

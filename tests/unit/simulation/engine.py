@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,8 +20,10 @@ from nodeagent.machine.model import (
     JsonObject,
     LogEnd,
     LogSettings,
+    Pin,
     SwarmFiles,
     SwarmInfo,
+    SwarmObjects,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -53,6 +55,8 @@ class FakeProgram:
         self.is_with_consul = True  # whether the build can use Consul, if it is old enough to
         self.refused_options: dict[str, str] = {}  # a piece of daemon.json: the error about it
         self.stored_networks: tuple[str, ...] = ("bridge", "host", "none")
+        self.logged_objects = SwarmObjects()  # that need a pin
+        self.logged_pins: tuple[Pin, ...] = ()
         self.asked = 0  # how often it had to judge a file of options
 
     def version(self) -> str:
@@ -83,8 +87,15 @@ class FakeProgram:
             log_end=None if log is None else LogEnd(2, len(log)),
         )
 
-    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+    def swarm_objects(self, directory: Path) -> SwarmObjects:
+        assert self.swarm_files(directory).log_end is not None
+        return self.logged_objects
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
         assert not self.machine.engine_is_up
+        self.logged_pins += tuple(pins)
+        if pins:
+            self.logged_objects = SwarmObjects()
         self.machine.engine.become_only_manager()
 
     def renew_swarm_certificate(self, directory: Path) -> None:

@@ -6,9 +6,12 @@ import json
 
 from nodeagent.core import paths
 from nodeagent.machine.backup import file_format
+from nodeagent.machine.swarm.raft_objects import list_objects
 from nodeagent.shared.backups import backup_names
 from nodeagent.shared.records.backup_records import BackupIndex
+from nodeagent.shared.swarm_listing import SwarmListing
 from tests.stored_samples import BOOTSTRAP, KEYS, VERSIONS, VOLUME_BACKUPS, since
+from tests.unit.machine.swarm.test_raft_objects import placement_of
 
 
 def newest(sample):
@@ -59,3 +62,12 @@ def test_a_backup_has_the_spec_the_keys_and_consuls_data(sample):
     key = f"{KEYS.prefix}swarm/state"
     values = file_format.snapshot_json_values(backup.consul, KEYS.prefix)
     assert values[key] == sample.entries[key].value
+
+
+@since(VOLUME_BACKUPS)
+def test_the_swarms_log_lists_the_services_as_the_api_did(sample):
+    backup = sample.read_backup(newest(sample))
+    logged = SwarmListing.of(list_objects(backup.store)).by_name
+    assert any(service.template.mounts for service in backup.services.values())
+    for name, service in backup.services.items():
+        assert placement_of(logged[name]) == placement_of(service)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from nodeagent.agent.converge import swarm_copies
+from nodeagent.agent.operations import pinning
 from nodeagent.agent.steps import secrets, swarm_mode, voters
 from nodeagent.agent.steps.consul_config import CONTAINER
 from nodeagent.core import paths
@@ -24,6 +25,8 @@ from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, Swa
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_records
+from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.pin_plan import UNREADABLE_LOG, PinPlan
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -54,6 +57,7 @@ class RecoveryState:
     copies: tuple[str, ...] = ()  # names of what this run has copied or moved away
     swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
     database_error: str = ""  # Consul's error, if it exits because of a damaged database
+    pins: PinPlan = PinPlan()  # only while the Swarm has no leader
 
     # These are known only if Consul has a leader.
     in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
@@ -108,10 +112,26 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
         swarm_directory=swarm_copies.swarm_directory(host),
     )
     if leader:
-        return _observe_with_leader(spec, host, state)
-    if state.is_native:
-        return replace(state, swarm=observe_swarm(host))
-    return state
+        state = _observe_with_leader(spec, host, state)
+    elif state.is_native:
+        state = replace(state, swarm=observe_swarm(host))
+    is_leaderless = state.has_lost_swarm or (state.swarm is not None and not leader)
+    return replace(state, pins=_plan_pins(host, state)) if is_leaderless else state
+
+
+def _plan_pins(host: Host, state: RecoveryState) -> PinPlan:
+    """Plan from this manager's log, if that is the log of the cluster's Swarm."""
+    directory = state.swarm_directory
+    if not host.files.exists(directory / swarm_copies.MEMBERSHIP_FILE):
+        return PinPlan()
+    files = host.engine_program.swarm_files(directory)
+    if files.log_end is None or state.swarm_id not in ("", files.swarm_id):
+        return PinPlan()
+    try:
+        objects = host.engine_program.swarm_objects(directory)
+    except HostError:  # as with autolock
+        return UNREADABLE_LOG
+    return pinning.plan(host, SwarmListing.of(objects))
 
 
 def wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:

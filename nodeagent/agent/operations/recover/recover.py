@@ -37,6 +37,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
     ForgetServer,
     MakeOnlyVoter,
     MoveDataAway,
+    RewriteSwarmLog,
     SetConsulBootstrap,
     SetSwarmAside,
     StopEngine,
@@ -51,6 +52,7 @@ from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError,
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
+from nodeagent.machine.docker.engine import listen_address
 from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (
@@ -158,6 +160,8 @@ def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) ->
         say(f"  wait for {plan.waits_for}")
     for planned in changes:
         say(f"  {planned}")
+    for line in () if request.rejoin else state.pins.lines:
+        say(line)
     command = _recover_command(request.gone)
     if request.rejoin:
         command += " --rejoin"
@@ -438,6 +442,8 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
     """Copy the Swarm's state, and make this node its only manager."""
     if "swarm" not in state.copies:
         return change(*_copy_swarm(state, request))
+    if state.pins.pins:  # after a failure between the copy and the rewrite
+        return change(StopEngine(), *_pin_and_start(state))
     if swarm.state == UNKNOWN_SWARM_STATE:
         return Plan(waits_for=swarm.error)
     is_in_cluster = swarm.cluster_id in ("", state.swarm_id)
@@ -452,7 +458,16 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
 def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change, ...]:
     """Copy the Swarm's state from a stopped Engine: a copy from a running one could be torn."""
     copy = CopyData(state.swarm_directory, request.copies_directory / "swarm")
-    return StopEngine(), copy, StartUnit(paths.ENGINE_UNIT)
+    return StopEngine(), copy, *_pin_and_start(state)
+
+
+def _pin_and_start(state: RecoveryState) -> tuple[Change, ...]:
+    """With pins, the Engine starts as the only manager, and needs no `--force-new-cluster`."""
+    start = StartUnit(paths.ENGINE_UNIT)
+    if not state.pins.pins:
+        return (start,)
+    endpoint = listen_address(state.address)
+    return RewriteSwarmLog(state.swarm_directory, endpoint, state.pins.pins), start
 
 
 def _gone_without_vote(state: RecoveryState, request: RecoveryRequest) -> set[str]:
@@ -554,7 +569,7 @@ def _later_changes(
     changes: list[Change] = []
     if state.is_native:
         changes += _copy_swarm(state, request)
-        changes += force_new_swarm_cluster(state.address)
+        changes += () if state.pins.pins else force_new_swarm_cluster(state.address)
     raft_without_peers = replace(raft, peers=())
     alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
     changes += _forget_gone_servers(spec, alone, request)

@@ -16,10 +16,11 @@ from nodeagent.agent.converge.swarm_copies import COPY_TIME_FORMAT, refuse_last_
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.acls import forget_now
 from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.model import RaftPeer
+from nodeagent.machine.model import Pin, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 
@@ -150,6 +151,26 @@ class MakeOnlyVoter:
         }
         text = json.dumps([entry]) + "\n"
         host.files.write(PEERS_JSON, text, 0o600)
+
+
+@frozen_dataclass
+class RewriteSwarmLog:
+    """Make a stopped Engine the only manager of its Swarm, at this address and with these pins.
+
+    A leader reschedules tasks as soon as it is elected, so pins through its API would be too late.
+    """
+
+    directory: Path
+    endpoint: str
+    pins: tuple[Pin, ...] = ()
+
+    def __str__(self) -> str:
+        text = f"make this node the Swarm's only manager, at {self.endpoint}"
+        names = one_line(", ".join(pin.service for pin in self.pins))
+        return f"pin {names}, and {text}" if names else text
+
+    def apply(self, host: Host) -> None:
+        host.engine_program.rewrite_swarm_log(self.directory, self.endpoint, self.pins)
 
 
 @frozen_dataclass

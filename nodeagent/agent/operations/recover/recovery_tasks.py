@@ -32,6 +32,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
     MakeOnlyVoter,
     MoveDataAway,
     PutSwarmBack,
+    RewriteSwarmLog,
     SetConsulBootstrap,
     SetSwarmAside,
     StopEngine,
@@ -46,7 +47,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
 from nodeagent.machine.docker.engine import listen_address
-from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
+from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer, SwarmObjects
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (
     ANSWER_TIMEOUT_S,
@@ -63,20 +64,6 @@ from nodeagent.spec.address import find_address, interface_with_address
 from nodeagent.spec.spec import NodeSpec
 
 START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
-
-
-@frozen_dataclass
-class RewriteSwarmLog:
-    """Make a stopped Engine the only manager of its Swarm, at another address."""
-
-    directory: Path
-    endpoint: str
-
-    def __str__(self) -> str:
-        return f"make this node the Swarm's only manager, at {self.endpoint}"
-
-    def apply(self, host: Host) -> None:
-        host.engine_program.rewrite_swarm_log(self.directory, self.endpoint)
 
 
 @frozen_dataclass
@@ -104,7 +91,7 @@ def survey(spec: NodeSpec, host: Host, action: Action = "survey") -> Survey:
     address = find_address(spec.address, interfaces)
     consul = _survey_consul(spec, host) if address else ConsulSurvey()
     is_native = (host.files.read(paths.SWARM_MODE) or "").strip() != "classic"
-    swarm = _survey_swarm(host) if is_native and action != "survey-consul" else None
+    swarm = _survey_swarm(host) if is_native and action in ("survey", "survey-copies") else None
     connections = {}
     for voter in consul.voters.values():
         connections[f"{voter}:{port_numbers.CONSUL_RPC_PORT}"] = host.consul.is_rpc_port_open(voter)
@@ -112,10 +99,22 @@ def survey(spec: NodeSpec, host: Host, action: Action = "survey") -> Survey:
         endpoint = listen_address(manager)
         connections[endpoint] = host.network.can_connect(endpoint)
     name = host.network.hostname()
+    if action == "survey-log":
+        objects = _survey_log(host)
+        return Survey(name, spec.is_server, address, interfaces, consul, objects=objects)
     set_aside = _survey_set_aside(host) if action == "survey-copies" else None
     quarantined = _survey_quarantine(host) if swarm and spec.is_server else ()
     found = Survey(name, spec.is_server, address, interfaces, consul, swarm, connections)
     return replace(found, set_aside=set_aside, quarantined=quarantined)
+
+
+def _survey_log(host: Host) -> SwarmObjects | None:
+    """List the log that this server would continue from; None if only its Engine can read it."""
+    copy = _survey_set_aside(host)
+    directory = Path(copy.directory) if copy else swarm_directory(host)
+    with contextlib.suppress(HostError):
+        return host.engine_program.swarm_objects(directory)
+    return None
 
 
 def _survey_set_aside(host: Host) -> SetAsideSwarm | None:
@@ -319,15 +318,15 @@ class _Node:
         """Make this node the Swarm's only manager.
 
         `--force-new-cluster` keeps the manager's old address, whichever address it is given
-        (docker/for-linux#523). For a new address, the log is therefore rewritten.
+        (docker/for-linux#523). For a new address, and for pins, the log is rewritten instead.
         """
         if _has_swarm_leader(self.host):
             return
         address, directory = self.task.address, swarm_directory(self.host)
         yield from self._stop_engine()
         membership = _read_membership(self.host)
-        if self._at_own_address(membership) != membership:
-            yield RewriteSwarmLog(directory, listen_address(address))
+        if self.task.pins or self._at_own_address(membership) != membership:
+            yield RewriteSwarmLog(directory, listen_address(address), self.task.pins)
             yield self._write_membership(self._at_own_address(membership))
             yield StartUnit(paths.ENGINE_UNIT)
             return

@@ -22,19 +22,25 @@ from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.operations.recover import recovery_tasks
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import Exit, NoAnswer, RefusedError
+from nodeagent.core.errors import Exit, HostError, NoAnswer, RefusedError
+from nodeagent.laptop import pinning
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh import readiness
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.machine.model import Op, Raft, RaftPeer
+from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
+from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.records.recovery_records import RecoveryTask
+from nodeagent.shared.records.volume_records import location_constraint
+from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.fakes import PKI, FakeClock, Machine, World, made_once, make_spec
 from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop, Shell
 from tests.unit.laptop.sequences import use_simulated_adapters
+from tests.unit.shared.volumes.cluster import NO_STACK, service
 from tests.unit.simulation.engine import EXPIRED, SWARM_LOG
 
 CONSULS_LOG = paths.CONSUL_DATA / "raft/raft.db"
@@ -85,6 +91,11 @@ class ShellToWorld(Shell):
             message = make_rounds(self.world).get(machine.name, "")
             state = "waiting" if message else "ready"
             return json.dumps({"state": state, "sentence": message, "is_running": True})
+        if script == SWARM_SCRIPT and not self.model.has_quorum("engine"):
+            # The model regains its quorum only when the lost servers are forgotten.
+            info = machine.engine.info()
+            has_leader = info is not None and not info.swarm.error
+            return json.dumps({"nodes": [node.swarm_node()] * has_leader})
         if script != recover.TASK_SCRIPT:
             return super()._read(node, script, arguments)
         action = json_records.load(RecoveryTask, arguments[0]).action
@@ -327,17 +338,47 @@ def test_killed_at_each_change_a_second_run_finishes(
     assert changes > 4
 
 
+def with_database_on(name: str) -> SwarmObjects:
+    nodes = [{"ID": each, "Description": {"Hostname": each}} for each in ("server2", name)]
+    listed, tasks = service("db", on=[name], labels=NO_STACK, Type="bind", Source="/srv/db")
+    return SwarmObjects(tuple(nodes), (listed.data,), tuple(task.data for task in tasks))
+
+
+@pytest.mark.parametrize("has_effect", [True, False])
+def test_the_data_of_a_lost_server_is_pinned_in_the_log_before_the_swarm_has_a_leader(
+    monkeypatch: pytest.MonkeyPatch, has_effect: bool
+) -> None:
+    site, objects = two_of_three(), with_database_on("server3")
+    program = site["server2"].program  # it rewrites only the log of a stopped Engine
+    program.logged_objects = objects
+
+    def list_swarm(*_arguments: object) -> SwarmListing:
+        constraints = [pin.constraint for pin in program.logged_pins if has_effect]
+        spec = with_constraints(SwarmService(objects.services[0]), constraints)
+        return SwarmListing([SwarmService.with_spec(spec)], (), ())
+
+    monkeypatch.setattr(pinning, "list_swarm", list_swarm)
+    if has_effect:
+        site.follow_plan()
+        assert make_rounds(site.world) == {}
+    else:
+        monkeypatch.setattr(site.shell, "run", lambda *_arguments, **_options: "")
+        with pytest.raises(HostError, match="could not pin db"):
+            site.follow_plan()
+    [pin] = program.logged_pins
+    assert (pin.constraint, pin.unlabelled_ids) == (location_constraint("/srv/db"), ("server3",))
+
+
 def test_it_says_what_is_left_and_why_it_continues_from_there() -> None:
     site = three_of_five()
-    site.laptop["server2"].reported["services_with_volumes"] = ["db"]
+    site["server2"].program.logged_objects = with_database_on("server3")
     assert site.recover("server3", is_confirmed=True) == Exit.BLOCKED
     assert site.laptop.said[2:] == [
         *(f"server{number}: does not answer: Connection timed out" for number in (3, 4, 5)),
         "Consul continues from server1, which has its newest log.",
         "The Swarm continues from server2, which has its newest log.",
         "Docker restarts on server1, server2, with the containers there.",
-        "These services have volumes on server2, and can start on another node without them "
-        "unless a constraint pins them: db.",
+        "db is pinned to its data on server3: /srv/db.",
         "These servers are removed permanently: server3, server4, server5.",
         "What is replaced on a node is kept there, in /var/lib/nodeagent/cold.",
         "Nothing was changed. Once those servers are permanently off, run: nodeagent recover demo "
