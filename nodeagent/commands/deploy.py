@@ -41,6 +41,8 @@ def add_to(commands: Any) -> None:
     add_timeout_option(parser)
     about = "remove the stack's services that are no longer in the file, before others start"
     parser.add_argument("--prune", action="store_true", help=about)
+    about = "deploy the newest image of each tag, even for a service whose image declares a volume"
+    parser.add_argument("--pull", action="store_true", help=about)
     about = "also deploy the services of this profile; can be repeated"
     parser.add_argument("--profile", action="append", default=[], metavar="NAME", help=about)
     about = "read variables from this file instead of .env; can be repeated"
@@ -152,7 +154,7 @@ def _deploy(
     if arguments.json:
         cluster = replace(cluster, say=say_on_stderr)
     request = DeployRequest(
-        stack=stack,
+        stack=stack.pulling() if arguments.pull else stack,
         command=_as_typed(arguments),
         is_pruning=arguments.prune,
         timeout_s=arguments.timeout,
@@ -188,6 +190,8 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
     command += switch_options(arguments)
     if arguments.timeout != TIMEOUT_S:
         command += ["--timeout", f"{arguments.timeout:g}"]
+    if arguments.pull:
+        command.append("--pull")
     return [*command, "--prune"] if arguments.prune else command
 
 

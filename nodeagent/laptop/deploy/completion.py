@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import shell_command
@@ -10,7 +10,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.anonymous_volumes import with_named_volumes
 from nodeagent.laptop.deploy.images import Image
-from nodeagent.laptop.deploy.refusal import Refusal, refusal_error
+from nodeagent.laptop.deploy.refusal import Refusal, how_to_pull, refusal_error
 from nodeagent.laptop.deploy.specs import (
     MANAGER_CONSTRAINT,
     ServiceSpec,
@@ -19,16 +19,23 @@ from nodeagent.laptop.deploy.specs import (
 )
 from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.swarm.nodes import parse_constraints
-from nodeagent.machine.swarm.services import with_constraints
+from nodeagent.machine.swarm.services import short_image, with_constraints
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
+from nodeagent.shared.volumes.mounts import has_data
 
 
 def complete(
-    stack: StackSpecs, chosen: Mapping[str, Image], swarm: SwarmListing, *, is_rollback: bool
+    stack: StackSpecs,
+    chosen: Mapping[str, Image],
+    swarm: SwarmListing,
+    command: Sequence[str],
+    *,
+    is_rollback: bool,
 ) -> StackSpecs:
     """Return the stack that is planned; raises RefusedError if an image cannot be used as it is."""
-    refusals = list(_refuse_images(stack, chosen))
+    advice = how_to_pull(command, is_rollback=is_rollback)
+    refusals = [*_refuse_images(stack, chosen), *_refuse_withdrawn(stack, chosen, swarm, advice)]
     stack, undecided = with_named_volumes(stack, chosen, swarm, is_rollback=is_rollback)
     if refusals or undecided:
         raise refusal_error(stack.name, [*refusals, *undecided])
@@ -57,11 +64,27 @@ def _needs_manager(wanted: ServiceSpec, swarm: SwarmListing) -> bool:
     return any(node.role == "manager" for node in allowed)
 
 
+def _refuse_withdrawn(
+    stack: StackSpecs, chosen: Mapping[str, Image], swarm: SwarmListing, advice: Sequence[str]
+) -> Iterator[Refusal]:
+    """A service with data is placed on a node that has the image. Others may start anywhere."""
+    for wanted in (each for each in stack.services if chosen[each.name].is_withdrawn):
+        image, service = chosen[wanted.name], wanted.service
+        allowed = [node.name for node in swarm.nodes if not pins.unmet_constraints(service, node)]
+        lacking = [] if has_data(service) else [name for name in allowed if name in image.lacking]
+        if image.obstacle or lacking:
+            message = (
+                f"it would keep the image {short_image(image.reference)}, which its registry no "
+                f"longer has, and neither does {lacking[0] if lacking else 'any node'}"
+            )
+            yield Refusal(wanted.problem(message), advice)
+
+
 def _refuse_images(stack: StackSpecs, chosen: Mapping[str, Image]) -> Iterator[Refusal]:
     reported = set()
     for wanted in stack.services:
-        image, name = chosen[wanted.name], images.normalized(wanted.service.template.image)
-        if not image.obstacle or name in reported:
+        image, name = chosen[wanted.name], images.name_of(wanted)
+        if not image.obstacle or image.is_withdrawn or name in reported:
             continue
         reported.add(name)
         registry, words = registry_of(name), redact(image.obstacle[:500]).rstrip(".\n")

@@ -146,7 +146,9 @@ class Deployment:
     @cached_property
     def _images(self) -> ImageLookup:
         request = self.request
-        return ImageLookup(request.stack, request.logins, self.target, self.say, request.timeout_s)
+        return ImageLookup(
+            request.stack, request.logins, self.target, self._keys, self.say, request.timeout_s
+        )
 
     @property
     def _keys(self) -> KvKeys:
@@ -157,7 +159,8 @@ class Deployment:
     def _complete(self, swarm: SwarmListing) -> StackSpecs:
         self._refuse_other_name(swarm)
         is_rollback = self.request.rollback_to is not None
-        return complete(self._stack, self._images.find(swarm), swarm, is_rollback=is_rollback)
+        chosen, command = self._images.find(swarm), self.request.command
+        return complete(self._stack, chosen, swarm, command, is_rollback=is_rollback)
 
     @contextlib.contextmanager
     def _locked(self, stack: StackSpecs, swarm: SwarmListing) -> Iterator[Callable[[], None]]:

@@ -11,16 +11,19 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.specs import ServiceSpec
 from nodeagent.machine.docker.image_names import familiar_name
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
 #: A label of a service: the volumes that its image declares, so that no node has to be asked again.
 VOLUMES_LABEL = "nodeagent.image-volumes"
+_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # as nodes and as images name them
 
 
 @frozen_dataclass
 class ImageContents:
     volumes: tuple[str, ...] = ()  # the paths that the image declares
     filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
+    pulled_as: tuple[str, ...] = ()  # each is `REPOSITORY@DIGEST`
 
 
 @frozen_dataclass
@@ -36,6 +39,10 @@ class RegistryAnswer:
     def accepts_login(self) -> bool:
         return self.found is not None and not self.login_error
 
+    @property
+    def digest(self) -> str:
+        return str(nested_object(self.found or {}, "Descriptor").get("digest") or "")
+
 
 @frozen_dataclass
 class Image:
@@ -47,6 +54,18 @@ class Image:
     contents: ImageContents | None = None  # None: no node could be asked, or it does not matter
     lacking: Collection[str] = ()  # the nodes that neither have it nor can pull it
     obstacle: str = ""  # why it cannot be deployed
+    is_kept: bool = False  # it is used in place of the image that its tag has in the registry
+    newer_digest: str = ""  # of a kept image's tag, if that is known and differs
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether it is kept, and its registry has the tag but no longer this digest."""
+        return bool(self.newer_digest and self.answer and self.answer.is_refused)
+
+    def runs_on(self, node: SwarmNode) -> bool:
+        architectures = {platform.get("Architecture") for platform in self.platforms}
+        own = node.description.platform.architecture
+        return not architectures or not architectures.isdisjoint(["", _ARCHITECTURES.get(own, own)])
 
 
 @frozen_dataclass
@@ -61,14 +80,18 @@ def normalized(image: str) -> str:
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
-def repository_of(image: str) -> str:
-    """Return an image's name without its tag and its digest."""
-    return normalized(image.partition("@")[0]).rpartition(":")[0]
+def name_of(wanted: ServiceSpec) -> str:
+    return normalized(wanted.service.template.image)
+
+
+def tag_of(image: str) -> str:
+    """Return an image's name with its tag, and without its digest."""
+    return normalized(image.partition("@")[0])
 
 
 def needs_lookup(wanted: ServiceSpec, present: SwarmService | None) -> bool:
     """Whether the registry's answer could change the service's image."""
-    is_fixed = wanted.keeps_digest or "@" in wanted.service.template.image
+    is_fixed = wanted.pull_policy == "missing" or "@" in wanted.service.template.image
     return not (is_fixed and present and has_same_name(wanted, present))
 
 
@@ -76,20 +99,20 @@ def choose(
     wanted: ServiceSpec, present: SwarmService | None, answer: RegistryAnswer | None
 ) -> Image:
     """Return the image to deploy. Without an answer from its registry, a running one is kept."""
-    name = normalized(wanted.service.template.image)
-    found = answer.found if answer and answer.found and needs_lookup(wanted, present) else {}
-    digest = nested_object(found, "Descriptor").get("digest")
+    name = name_of(wanted)
+    used = answer if answer and needs_lookup(wanted, present) else RegistryAnswer()
+    digest = used.digest
     reference = f"{name}@{digest}" if digest and "@" not in name else name
     if present and has_same_name(wanted, present):
         running = present.template
         if not digest or normalized(running.image) == reference:
             return Image(running.image, [platform.data for platform in running.platforms], answer)
-    return Image(reference, _platforms(found), answer)
+    return Image(reference, platforms_in(used), answer)
 
 
 def has_same_name(wanted: ServiceSpec, present: SwarmService) -> bool:
-    name, running = normalized(wanted.service.template.image), present.template.image
-    return name in (normalized(running), normalized(running.partition("@")[0]))
+    running = present.template.image
+    return name_of(wanted) in (normalized(running), tag_of(running))
 
 
 def volumes_label(image: Image) -> str:
@@ -107,10 +130,10 @@ def declared_volumes(service: SwarmService) -> tuple[str, ...] | None:
     return record.paths if record and is_current else None
 
 
-def _platforms(answer: JsonObject) -> list[JsonObject]:
+def platforms_in(answer: RegistryAnswer) -> list[JsonObject]:
     """Return them as Docker's client does. Nodes report 32-bit ARM under other names than `arm`."""
     platforms: list[JsonObject] = []
-    for each in answer.get("Platforms") or ():
+    for each in (answer.found or {}).get("Platforms") or ():
         architecture = each.get("architecture", "")
         platform = {"Architecture": "" if architecture == "arm" else architecture, "OS": each["os"]}
         if architecture != "unknown" and platform not in platforms:

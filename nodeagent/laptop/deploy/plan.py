@@ -13,7 +13,7 @@ from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.cluster_limits import refuse_limits
 from nodeagent.laptop.deploy.object_plan import ObjectPlan, plan_objects
 from nodeagent.laptop.deploy.observe import Observation
-from nodeagent.laptop.deploy.refusal import Refusal, refusal_error
+from nodeagent.laptop.deploy.refusal import Refusal, how_to_pull, refusal_error
 from nodeagent.laptop.deploy.service_plan import ServiceChange, mode_of, plan_service
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.volume_plan import VolumePlan, VolumePlanner
@@ -38,6 +38,7 @@ class Plan:
     #: For each service, the others that have to give up a port before it is sent.
     port_holders: Mapping[str, Collection[str]]
     warnings: Sequence[str]
+    command: Sequence[str]  # as it was typed
 
 
 def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> Plan:
@@ -56,6 +57,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     holders = {}
     for name, change in changes.items():
         refusals += _refuse_service(change, planner)
+        refusals += _refuse_unknown_digest(change, seen.images[name], planner)
         held = _port_holders(change, publishers)
         holders[name] = [other.name for other, _ in held if other.name in changes]
         for other, port in held:
@@ -81,6 +83,7 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
         left_over=left_over,
         port_holders=holders,
         warnings=warnings,
+        command=planner.command,
     )
 
 
@@ -100,6 +103,20 @@ def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[R
         owner = f"belongs to the stack {present.stack}" if present.stack else "is in no stack"
         message = f"a service with the name {change.name} exists, and {owner}"
         yield Refusal(wanted.problem(message), ["Rename this service, or the stack with --name."])
+
+
+def _refuse_unknown_digest(
+    change: ServiceChange, image: images.Image, planner: VolumePlanner
+) -> Iterator[Refusal]:
+    """A node pulls an image that has no digest whenever it starts a task."""
+    starts_task = change.restarted or (change.service.replicas and not change.kept)
+    if image.newer_digest and "@" not in image.reference and starts_task:
+        message = (
+            f"the digest of its image {image.reference} is not known, so a new task would get the "
+            "registry's image, which may be newer"
+        )
+        advice = how_to_pull(planner.command, is_rollback=planner.is_rollback)
+        yield Refusal(change.wanted.problem(message), advice)
 
 
 def _refuse_modes(
@@ -137,11 +154,14 @@ def _warn_of_services(changes: Sequence[ServiceChange], seen: Observation) -> It
     for change in changes:
         if change.keeps_old_login:
             yield f"{change.name} keeps its registry login, since a new one would restart it."
-        name = images.normalized(change.wanted.service.template.image)
-        answer, registry = seen.images[change.name].answer, registry_of(name)
-        if answer is None:
+        name, image = images.name_of(change.wanted), seen.images[change.name]
+        answer, registry = image.answer, registry_of(name)
+        if answer is None or image.is_withdrawn:
             continue
-        if answer.found is None and images.needs_lookup(change.wanted, change.present):
+        if image.is_kept and answer.is_refused:
+            subject = f"{change.name} keeps its image, and {registry} refuses {name}"
+            yield f"Warning: {subject}: {safe_line(answer.error)}"
+        elif answer.found is None and images.needs_lookup(change.wanted, change.present):
             unresolved.append(name)
         elif answer.login_error or (answer.is_refused and registry in seen.logins):
             refused_logins[registry] = answer.login_error or answer.error

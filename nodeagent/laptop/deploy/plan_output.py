@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
+from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.plan import Plan
 from nodeagent.laptop.deploy.service_plan import ServiceChange
 from nodeagent.machine.model import JsonObject
@@ -21,6 +22,8 @@ def plan_lines(plan: Plan) -> list[str]:
     for change in plan.services:
         lines.append(f"{change.name}: {_summary(change)}")
         lines += [f"  {detail}" for detail in _details(change, plan)]
+    if any(_newer_digest(change, plan) for change in plan.services):
+        lines += ["To deploy the newer images:", f"  {shell_command(*plan.command, '--pull')}"]
     return list(map(one_line, lines))
 
 
@@ -44,6 +47,7 @@ def plan_json(plan: Plan) -> JsonObject:
             "name": change.name,
             "action": change.action,
             "image": change.service.template.image,
+            "newer_digest": _newer_digest(change, plan),
             "changes": [asdict(each) for each in change.differences],
             "reason": change.reason,
             "restarts": bool(change.restarted),
@@ -52,7 +56,8 @@ def plan_json(plan: Plan) -> JsonObject:
         }
         for change in plan.services
     ]
-    empty = {"changes": [], "reason": "", "restarts": False, "restarted_tasks": [], "waits_for": []}
+    empty: JsonObject = {"newer_digest": "", "changes": [], "reason": "", "restarts": False}
+    empty |= {"restarted_tasks": [], "waits_for": []}
     for service in plan.volumes.removed:
         image = service.template.image
         services.append({"name": service.name, "action": "remove", "image": image, **empty})
@@ -115,8 +120,16 @@ def _details(change: ServiceChange, plan: Plan) -> Iterator[str]:
     yield from map(str, change.differences)
     if change.reason:
         yield change.reason
+    if _newer_digest(change, plan):
+        yield f"a newer image of {images.name_of(change.wanted)} exists"
     if awaited := _awaited(change, plan):
         yield f"waits for {', '.join(awaited)}"
+
+
+def _newer_digest(change: ServiceChange, plan: Plan) -> str:
+    """With `pull_policy: missing`, as in a rollback, the user has asked for the earlier image."""
+    is_asked_for = change.wanted.pull_policy == "missing"
+    return "" if is_asked_for else plan.seen.images[change.name].newer_digest
 
 
 def _awaited(change: ServiceChange, plan: Plan) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.core.control_characters import one_line
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Problem, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -31,3 +31,14 @@ def unknown_stack_error(name: str, swarm: SwarmListing) -> UsageError:
         return UsageError(f"{name} is a service; this command takes its stack, {service.stack}")
     stacks = ", ".join(sorted({each.stack for each in swarm.services} - {""})) or "none"
     return UsageError(one_line(f"the cluster has no stack {name}; it has {stacks}"))
+
+
+def how_to_pull(command: Sequence[str], *, is_rollback: bool) -> list[str]:
+    """Return the advice for a service that cannot keep its image."""
+    if is_rollback:
+        return ["To take the registry's image, deploy the file of that release with --pull."]
+    return [
+        "To take the registry's image for this service only, write `pull_policy: always`.",
+        "To take the newest images for all services:",
+        f"  {shell_command(*command, '--pull')}",
+    ]

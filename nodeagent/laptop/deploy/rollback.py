@@ -70,7 +70,7 @@ def specs_of(stack: str, release: Release, swarm: SwarmListing) -> StackSpecs:
             place,
             stored.spec,
             _dependencies(name, content, jobs),
-            keeps_digest=True,
+            pull_policy="missing",
         )
         for name, stored in content.services.items()
         if name not in jobs

@@ -7,7 +7,7 @@ depends on the cluster: ids, digests, the versions of configs and secrets, and p
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from functools import cached_property
 from typing import Literal
 
@@ -24,6 +24,8 @@ MANAGER_CONSTRAINT = "node.role==manager"  # which `deploy` adds if a service mo
 
 Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
 FileKind = Literal["config", "secret"]
+#: When a tag gets its registry's digest. `default` is `missing` for an image that has a volume.
+PullPolicy = Literal["always", "missing", "default"]
 
 _TWO_WRITERS_FIXES = {
     "start-first": "write `order: stop-first` in its update_config",
@@ -43,7 +45,7 @@ class ServiceSpec:
     depends_on: Mapping[str, Condition] = field(default_factory=dict)
     is_implied_job: bool = False  # it is a job only because another service awaits its completion
     has_restart: bool = True  # the file says what to do when it exits
-    keeps_digest: bool = False  # while its tag is the same, as with `pull_policy: missing`
+    pull_policy: PullPolicy = "default"
     #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
     required_paths: Collection[str] = ()
 
@@ -97,6 +99,11 @@ class StackSpecs:
     @cached_property
     def by_name(self) -> dict[str, ServiceSpec]:
         return {service.name: service for service in self.services}
+
+    def pulling(self) -> StackSpecs:
+        """Return the stack in which every service gets the newest image of its tag."""
+        services = [replace(each, pull_policy="always") for each in self.services]
+        return replace(self, services=services)
 
     def two_writers(self, shared: SharedStorage) -> Iterator[Problem]:
         """Yield a problem for each service whose own tasks would write to one volume."""

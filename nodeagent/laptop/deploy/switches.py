@@ -17,6 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.target import AnonymousVolume, NodeListings
+from nodeagent.machine.docker.image_names import repository_of
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.records import volume_records
@@ -103,13 +104,13 @@ class DataComparison:
         """A new service that has the image of one which has left the file is a renamed one."""
         if present := self.locations.swarm.by_name.get(service.name):
             return [present]
-        return self._left_over_by_program.get(images.repository_of(service.template.image), [])
+        return self._left_over_by_program.get(repository_of(service.template.image), [])
 
     @cached_property
     def _left_over_by_program(self) -> dict[str, list[SwarmService]]:
         found: dict[str, list[SwarmService]] = {}
         for service in self.left_over:
-            found.setdefault(images.repository_of(service.template.image), []).append(service)
+            found.setdefault(repository_of(service.template.image), []).append(service)
         return found
 
     def _of_named_mounts(self, service: SwarmService, earlier: SwarmService) -> Iterator[Switch]:

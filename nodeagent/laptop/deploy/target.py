@@ -114,11 +114,12 @@ class ImageRequest:
     """Asks a node what a service's image declares, and where it has files."""
 
     image: str
-    login: str = field(repr=False)
-    may_pull: bool
-    has_data: bool  # otherwise it does not matter where the image has files
-    mounted: Sequence[str]  # the targets of the service's mounts
-    anonymous: Sequence[str]  # those of them that are anonymous volumes
+    login: str = field(default="", repr=False)
+    may_pull: bool = False
+    has_data: bool = False  # otherwise it does not matter where the image has files
+    mounted: Sequence[str] = ()  # the targets of the service's mounts
+    anonymous: Sequence[str] = ()  # those of them that are anonymous volumes
+    service: str = ""  # if it has a running container, that container's image is meant
 
 
 @frozen_dataclass

@@ -49,12 +49,19 @@ def examine_images(requests: "dict[str, dict[str, Any]]") -> "dict[str, Any]":
         try:
             if request["may_pull"] and _inspect_image(image) is None:
                 _pull(image, request["login"])
-            details = _inspect_image(image)
+            running = _running_image(request["service"]) if request["service"] else ""
+            details = _inspect_image(running or image)
             if details is not None:
                 found[key] = known[text] = _contents(details, request)
         except OSError as error:
             errors[key] = str(error)
     return {"found": found, "errors": errors}
+
+
+def _running_image(service: str) -> str:
+    """Return its id. The node may have given its tag to another image since."""
+    containers = _containers_with(f"{_SERVICE_LABEL}={service}")
+    return next((each["ImageID"] for each in containers if each["State"] == "running"), "")
 
 
 def _inspect_image(image: str) -> Any:
@@ -88,7 +95,7 @@ def _contents(details: "dict[str, Any]", request: "dict[str, Any]") -> "dict[str
     volumes = sorted({posixpath.normpath(posixpath.join("/", each)) for each in declared})
     anonymous = set(volumes).difference(request["mounted"]).union(request["anonymous"])
     filled = _filled(details["Id"], anonymous) if anonymous and request["has_data"] else []
-    return {"volumes": volumes, "filled": filled}
+    return {"volumes": volumes, "filled": filled, "pulled_as": details.get("RepoDigests") or []}
 
 
 def _filled(image_id: str, targets: "set[str]") -> "list[str]":

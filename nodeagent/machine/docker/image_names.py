@@ -19,3 +19,9 @@ def familiar_name(image: str) -> str:
     first, slash, rest = image.partition("/")
     name = rest if slash and first in _HUB_HOSTS else image
     return name.removeprefix("library/") if name.count("/") == 1 else name
+
+
+def repository_of(image: str) -> str:
+    """Return an image's familiar name without its tag and its digest."""
+    directory, slash, name = familiar_name(image.partition("@")[0]).rpartition("/")
+    return directory + slash + name.partition(":")[0]

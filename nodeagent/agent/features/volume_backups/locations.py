@@ -24,6 +24,7 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
+from nodeagent.machine.docker.image_names import repository_of
 from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -310,7 +311,15 @@ class _Recorder:
             machine_id=machine_id,
             repository=records.repository_of(node.name),
             was_reported=location.was_reported or volume in reported,
+            images=self._images_of(volume),
         )
+
+    def _images_of(self, volume: str) -> tuple[str, ...]:
+        """Return the last image of each repository. It outlasts its service, and a move."""
+        last = self.locations.history.volumes.get(volume)
+        users = sorted(self.locations.mounted_by.get(volume, ()), key=lambda each: not each.is_job)
+        used = [*(last.images if last else ()), *(each.template.image for each in users)]
+        return tuple(sorted({repository_of(image): image for image in used if image}.values()))
 
     def _with_identity(self, volume: str, location: Location, node: SwarmNode) -> Location:
         """Adopt the identity that the node reports, unless that would hide a deletion."""

@@ -98,7 +98,7 @@ _SERVICE = {
     "pids_limit": _translated("as `deploy.resources.limits.pids`"),
     "pull_policy": _translated(
         "`missing`, `if_not_present` and `never` keep the running digest while the tag is the "
-        "same; a node still pulls an image that it lacks"
+        "same; the other values follow the tag, even if the image declares a volume"
     ),
     "restart": _translated("as `deploy.restart_policy`, unless that is set"),
     "scale": _translated("as `deploy.replicas`"),

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.deploy.read.project import Project
-from nodeagent.laptop.deploy.specs import IMAGE_LABEL, FileSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.specs import IMAGE_LABEL, FileSpec, PullPolicy, ServiceSpec, StackSpecs
 from nodeagent.laptop.deploy.translate import (
     files,
     local_directories,
@@ -28,8 +28,10 @@ from nodeagent.laptop.deploy.translate.mounts import file_system, required_paths
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.volumes.mounts import SharedStorage
 
-_KEEPING_POLICIES = ("missing", "if_not_present", "never")
-_OTHER_POLICIES = ("always", "build", "refresh", "daily", "weekly")
+_PULL_POLICIES: dict[str, PullPolicy] = {
+    **dict.fromkeys(("missing", "if_not_present", "never"), "missing"),
+    **dict.fromkeys(("always", "build", "refresh", "daily", "weekly"), "always"),
+}
 
 
 def translate(project: Project) -> StackSpecs:
@@ -109,17 +111,17 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
             depends_on={f"{stack}_{key}": how for key, how in edges[entry.key].items()},
             is_implied_job=is_implied_job,
             has_restart=entry["restart"].is_set or entry["deploy"]["restart_policy"].is_set,
-            keeps_digest=_keeps_digest(entry["pull_policy"]),
+            pull_policy=_pull_policy(entry["pull_policy"]),
             required_paths=required_paths(entry),
         )
         services.append(service)
     return services, list(local_files.values())
 
 
-def _keeps_digest(policy: Entry) -> bool:
+def _pull_policy(policy: Entry) -> PullPolicy:
     if str(policy.value).startswith("every_"):
-        return False
-    return policy.choice((*_KEEPING_POLICIES, *_OTHER_POLICIES)) in _KEEPING_POLICIES
+        return "always"
+    return _PULL_POLICIES.get(policy.choice(tuple(_PULL_POLICIES)) or "", "default")
 
 
 def _service_spec(

@@ -30,7 +30,7 @@ from nodeagent.laptop.deploy.target import (
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import NodeDescription, SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.records.volume_records import LocalVolumes
+from nodeagent.shared.records.volume_records import LocalVolumes, LocationHistory
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import classify_source, real_mounts
 from tests.unit.fakes import FakeClock
@@ -61,7 +61,8 @@ class SimulatedSwarm:
         self.volumes: list[dict[str, Any]] = []
         self.digests: dict[str, str] = {}  # in the registry
         self.answers: dict[str, RegistryAnswer] = {}  # in place of a digest, or of silence
-        self.contents: dict[str, ImageContents] = {}  # by the image's name and tag
+        self.contents: dict[str, ImageContents] = {}  # by the image, with or without a digest
+        self.recorded = LocationHistory({}, ())  # which the agents keep
         self.unloaded: dict[str, Collection[str]] = {}  # the nodes that lack an image
         self.examined: list[str] = []  # the nodes that the last deployment has asked about images
         self.changes: list[list[str]] = []  # of the last deployment, by the request
@@ -77,6 +78,7 @@ class SimulatedSwarm:
             stack_of(name, yaml.safe_load(text), *overrides),
             ["nodeagent", "deploy", "demo", "f"],
         )
+        stack = stack.pulling() if more.pop("pull", False) else stack
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
         this: Any = self
         self.changes, self.said, self.examined, self.retired = [], [], [], []
@@ -138,7 +140,8 @@ class SimulatedSwarm:
         return listing, self.clock.now()
 
     def read_records(self, locations):
-        return locations
+        entry = Entry(json_records.dump(self.recorded), 0)
+        return replace(locations, entries={locations.keys.volume_locations: entry})
 
     def ask_nodes(self, locations, nodes, sources):
         listings, entries = self.list_nodes(nodes, sources), {}
@@ -323,4 +326,5 @@ class SimulatedSwarm:
                     del self.disks[task["NodeID"]][source]
 
     def _contents_of(self, image: str) -> ImageContents:
-        return self.contents.get(image.partition("@")[0], ImageContents())
+        of_tag = self.contents.get(image.partition("@")[0], ImageContents())
+        return self.contents.get(image, of_tag)

@@ -101,8 +101,8 @@ def test_a_link_is_an_alias():
 
 def test_a_pull_policy_keeps_the_digest():
     policies = ("missing", "if_not_present", "never", "always", "daily")
-    keeps = [specs(web(f"pull_policy: {each}")).services[0].keeps_digest for each in policies]
-    assert keeps == [True, True, True, False, False]
+    found = [specs(web(f"pull_policy: {each}")).services[0].pull_policy for each in policies]
+    assert found == ["missing", "missing", "missing", "always", "always"]
 
 
 def test_only_a_path_that_must_not_be_created_is_required():
