@@ -59,6 +59,11 @@ def is_disk_full(free_bytes: int, size_bytes: int) -> bool:
     return free_bytes < min(size_bytes / 20, GIB / 2)
 
 
+def is_disk_nearly_full(free_bytes: int, size_bytes: int) -> bool:
+    """Whether less than 10 % is free, and less than 10 GiB."""
+    return free_bytes < min(size_bytes / 10, 10 * GIB)
+
+
 # -- Versions
 
 

@@ -14,7 +14,7 @@ from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
-from nodeagent.core.quantities import GIB, format_size, is_disk_full
+from nodeagent.core.quantities import GIB, format_size, is_disk_full, is_disk_nearly_full
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.containers import BIG_LOGS, BigLog
 from nodeagent.diagnose.engine.data_root import data_root
@@ -25,8 +25,7 @@ from nodeagent.shared.fixes import Fix, loses_data, restarts_engine
 from nodeagent.spec.engine_options import GRAPH_DRIVERS
 
 JOURNAL = "/var/log/journal"
-# A disk is nearly full if its free space is below both the share and the bytes.
-NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 10 * GIB
+NEARLY_FULL_SHARE = 0.1
 MAX_DESCRIPTORS = 20_000  # open files that are examined
 MAX_DELETED = 5
 MIN_LOG_BYTES = 1 << 20  # a smaller log is not worth a line
@@ -238,7 +237,7 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
         size = space["size_bytes"]
         free = space["free_bytes"]
         is_full = is_disk_full(free, size)
-        is_nearly_full = free < min(NEARLY_FULL_SHARE * size, NEARLY_FULL_BYTES)
+        is_nearly_full = is_disk_nearly_full(free, size)
         if space["is_read_only"] or not (is_full or is_nearly_full):
             continue
         finding = Finding(

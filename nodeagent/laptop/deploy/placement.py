@@ -1,8 +1,8 @@
 """Decides where the services of a stack may run, so that each finds its files and shares them.
 
 A volume without a record gets one before its service is deployed: the node that has the volume, or
-a chosen node if it is new. Services that share a volume, a path or a socket are placed together.
-This module has no side effects.
+the one that new_data.py chooses. Services that share a volume, a path or a socket are placed
+together. This module has no side effects.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from functools import cached_property
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.directories import Directories, mounted_paths
 from nodeagent.laptop.deploy.images import Image
+from nodeagent.laptop.deploy.new_data import NewData, NodeChoice, Preference, preference
 from nodeagent.laptop.deploy.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups.backup_volumes import is_pinned, named_volumes
-from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
+from nodeagent.shared.records.volume_records import location_constraint
 from nodeagent.shared.volumes import pins
 from nodeagent.shared.volumes.judge import VolumeFacts
 from nodeagent.shared.volumes.locations import Locations
@@ -47,12 +48,7 @@ class Decisions:
     refusals: list[VolumeRefusal] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    record_counts: Counter[str] = field(default_factory=Counter)  # by the node's id
-
-    def record(self, records: Records) -> None:
-        for volume, node in records.items():
-            self.record_counts[node.id] += volume not in self.records
-            self.records[volume] = node
+    new: list[NewData] = field(default_factory=list)  # whose nodes are chosen last, all together
 
 
 @frozen_dataclass
@@ -66,11 +62,11 @@ class Placement:
     images: Mapping[str, Image]
     unlisted: Collection[SwarmNode]  # not in machines.txt, so an autoscaler may destroy them
     advice: VolumeAdvice
+    removed: Collection[str]  # the services that --prune removes
 
     def decide(self, carried: Records) -> Decisions:
         """`carried` are the volumes that receive the files of an anonymous one, on its node."""
-        decided = Decisions()
-        decided.record(carried)
+        decided = Decisions(records=dict(carried))
         for group in self._groups(self._binds_together):
             refusal = self._place(group, decided)
             if refusal and self._is_already_split(group):
@@ -79,6 +75,8 @@ class Placement:
                 refusal = next(filter(None, [self._place(each, decided) for each in parts]), None)
             if refusal:
                 decided.refusals.append(refusal)
+        if decided.new:
+            self._place_new_data(decided)
         return decided
 
     # -- Which volumes have one live copy
@@ -270,17 +268,52 @@ class Placement:
         if isinstance(nodes, VolumeRefusal):
             return nodes
         unrecorded = [each for each in volumes if each.status in ("new", "unrecorded", "per-node")]
+        candidates = nodes
         if nodes and unrecorded:
-            nodes = [min(nodes, key=lambda each: self._preference(each, decided))]
+            nodes = [min(nodes, key=lambda each: self._preferences[each.id])]
         if nodes and (refusal := self._too_few_nodes(members, volumes, nodes)):
             return refusal
-        decided.record({each.name: nodes[0] for each in unrecorded if nodes})
+        if all(_is_unplaced(each, nodes, decided.records) for each in volumes):
+            decided.new.append(NewData(members, [each.name for each in volumes], candidates))
+        decided.records |= {each.name: nodes[0] for each in unrecorded if nodes}
         anchor = next((each for each in volumes if each.name in group.sources), volumes[0])
         for service in members:
             own = self.pinned[service.name] or [anchor.name]
             decided.constraints[service.name] = list(map(location_constraint, own))
             decided.nodes[service.name] = nodes
         return None
+
+    def _place_new_data(self, decided: Decisions) -> None:
+        """Replace the nodes that were chosen for each group alone."""
+        choice = NodeChoice(
+            new=decided.new,
+            homes=self._homes_of_stack(decided),
+            services=self.services,
+            allowed=dict(decided.nodes),
+            swarm=self.locations.swarm,
+            directories=self.directories,
+            images=self.images,
+            preferences=self._preferences,
+            removed=self.removed,
+        )
+        for data, node, note in choice.choose():
+            decided.records |= dict.fromkeys(data.volumes, node)
+            decided.nodes |= {service.name: [node] for service in data.services}
+            if note:
+                decided.notes.append(note)
+
+    def _homes_of_stack(self, decided: Decisions) -> Counter[str]:
+        """Count the stack's existing volumes on each node, even those that leave the file."""
+        locations, stack = self.locations, self.services[0].stack
+        present = [each for each in locations.swarm.services if each.stack == stack]
+        names = {name for each in present for name in locations.volumes_of(each)}
+        names.update(self._pinned_by_any)
+        names.difference_update(name for data in decided.new for name in data.volumes)
+        nodes = [node for node in map(self._node_of_own_copy, self.services) if node]
+        for name in sorted(names):
+            is_decided = name in decided.records
+            nodes += [decided.records[name]] if is_decided else locations.nodes_of(name)
+        return Counter(node.id for node in nodes)
 
     def _nodes_for(
         self, members: Sequence[SwarmService], volumes: Sequence[VolumeFacts], records: Records
@@ -357,7 +390,7 @@ class Placement:
             return nodes
         present = [swarm.by_name[each.name] for each in members if each.name in swarm.by_name]
         used = Counter(task.node_id for each in present for task in swarm.assigned_tasks(each))
-        node = min(nodes, key=lambda n: (-used[n.id], self._preference(n, decided)))
+        node = min(nodes, key=lambda n: (-used[n.id], self._preferences[n.id]))
         for service in filter(_is_spread, members):
             if tasks_per_node(service) < service.replicas:
                 return self.advice.cannot_share(service, sources[0])
@@ -405,15 +438,15 @@ class Placement:
         own = present.template.constraints if present else ()
         return bool(pins.missing(decided.constraints[service.name], own))
 
-    def _preference(self, node: SwarmNode, decided: Decisions) -> tuple[bool, int, bool, str]:
-        """Spread the volumes, and keep the load off the servers if possible."""
-        count = self._label_counts[node.id] + decided.record_counts[node.id]
-        return node in self.unlisted, count, node.role != "worker", node.name
-
     @cached_property
-    def _label_counts(self) -> dict[str, int]:
-        nodes = self.locations.swarm.nodes
-        return {n.id: sum(label.startswith(LOCATION_PREFIX) for label in n.labels) for n in nodes}
+    def _preferences(self) -> dict[str, Preference]:
+        return {node.id: preference(node, self.unlisted) for node in self.locations.swarm.nodes}
+
+
+def _is_unplaced(volume: VolumeFacts, nodes: Sequence[SwarmNode], records: Records) -> bool:
+    """Whether a volume is new, and neither a label nor this plan has chosen one of these nodes."""
+    is_labelled = any(node in volume.homes for node in nodes)
+    return volume.status == "new" and not is_labelled and volume.name not in records
 
 
 def _on(node: SwarmNode) -> str:

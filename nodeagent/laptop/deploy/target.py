@@ -143,6 +143,12 @@ class AnonymousVolume:
 
 
 @frozen_dataclass
+class Disk:
+    free_bytes: int
+    size_bytes: int
+
+
+@frozen_dataclass
 class NodeListings:
     """What `data_on_node.volumes_and_containers` returns."""
 
@@ -155,6 +161,8 @@ class NodeListings:
     #: Of the requested paths and volumes, and of the anonymous volumes.
     contents: Mapping[str, Contents] = field(default_factory=dict)
     anonymous: tuple[AnonymousVolume, ...] = ()
+    #: Where the requested paths and volumes that have no files yet would get them.
+    disks: Mapping[str, Disk] = field(default_factory=dict)
 
 
 @frozen_dataclass

@@ -180,6 +180,7 @@ class VolumePlanner:
             images=self.images,
             unlisted=self.unlisted,
             advice=self.advice,
+            removed=[each.name for each in self.left_over if self.is_pruning],
         )
 
     @cached_property

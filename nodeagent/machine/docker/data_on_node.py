@@ -155,7 +155,31 @@ def volumes_and_containers(sources: "list[str]") -> "dict[str, Any]":
         # A file system that does not answer may well have files.
         "contents": {source: states.get(place, "files") for source, place in places.items()},
         "anonymous": anonymous,
+        "disks": _disks(places, states, volumes),
     }
+
+
+def _disks(places: "dict[str, str]", states: "dict[str, str]", volumes: Any) -> "dict[str, Any]":
+    """Return a `Disk` for each source without files. A volume that does not exist has no place."""
+    new = {key: it for key, it in places.items() if states.get(it, "files") != "files"}
+    if "" in new.values():
+        # `/info` is slow, because it runs several programs.
+        known = [each["Mountpoint"] for each in volumes if each["Driver"] == "local"]
+        parents = [posixpath.dirname(posixpath.dirname(each)) for each in known]
+        directory = parents[0] if parents else ask_engine("/info")["DockerRootDir"] + "/volumes"
+        new = {source: place or directory for source, place in new.items()}
+    found = in_threads(_disk_of, new.values(), _SEARCH_TIMEOUT_S)
+    return {source: found[place] for source, place in new.items() if found.get(place)}
+
+
+def _disk_of(path: str) -> "dict[str, int] | None":
+    while not os.path.exists(path):
+        path = os.path.dirname(path) or "/"
+    with contextlib.suppress(OSError):
+        disk = os.statvfs(path)
+        block = disk.f_frsize
+        return {"free_bytes": disk.f_bavail * block, "size_bytes": disk.f_blocks * block}
+    return None
 
 
 def _container(listed: "dict[str, Any]") -> "dict[str, Any]":

@@ -21,6 +21,7 @@ from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.target import (
     AnonymousVolume,
+    Disk,
     EngineFacts,
     NodeImages,
     NodeListings,
@@ -50,6 +51,7 @@ class SimulatedSwarm:
         self.nodes = {node.name: node for node in (NODE, *workers)}
         #: By the node, and then by the volume or the path.
         self.disks: dict[str, dict[str, set[str]]] = {name: {} for name in self.nodes}
+        self.space: dict[str, dict[str, Disk]] = {name: {} for name in self.nodes}  # likewise
         self.held: list[tuple[str, AnonymousVolume]] = []
         self.stopped: list[tuple[str, AnonymousVolume]] = []  # of the tasks that have crashed
         self.silent: set[str] = set()  # the nodes that do not answer over SSH
@@ -164,7 +166,14 @@ class SimulatedSwarm:
             for each in disk.keys() & {*sources, *(each.volume for each in anonymous)}:
                 contents[each] = "files" if disk[each] else "empty"
             volumes = tuple(self.volumes)
-            listings[name] = NodeListings("", volumes, (), (), {}, {}, contents, tuple(anonymous))
+            containers = tuple(
+                {"State": "running", "Labels": {"com.docker.swarm.service.name": task["ServiceID"]}}
+                for task in self.tasks
+                if task["NodeID"] == name and task["Status"]["State"] == "running"
+            )
+            listings[name] = NodeListings(
+                "", volumes, containers, (), {}, {}, contents, tuple(anonymous), self.space[name]
+            )
         return listings
 
     def unlisted(self, _nodes):

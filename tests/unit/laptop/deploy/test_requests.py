@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -198,6 +199,14 @@ def test_the_tasks_of_a_stack_that_has_the_volume_show_where_its_live_copy_is():
 # -- The records of many volumes
 
 
+def on_all_nodes(count: int) -> str:
+    content = json.loads(stack(count))
+    nodes = itertools.cycle(["birch", "cedar", "alder"])
+    for service in content["services"].values():
+        service["deploy"] = {"placement": {"constraints": [f"node.hostname=={next(nodes)}"]}}
+    return json.dumps(content)
+
+
 def test_each_node_gets_its_labels_in_one_update_and_a_retry_keeps_them(monkeypatch):
     swarm, label_nodes = Swarm(), SimulatedSwarm.label_nodes
 
@@ -209,9 +218,9 @@ def test_each_node_gets_its_labels_in_one_update_and_a_retry_keeps_them(monkeypa
     with monkeypatch.context() as patch:
         patch.setattr(swarm, "label_nodes", label_one_and_die)
         with pytest.raises(Killed):
-            swarm.deploy(stack(30))
+            swarm.deploy(on_all_nodes(30))
     labels = swarm.nodes["birch"].labels
-    swarm.deploy(stack(30))
+    swarm.deploy(on_all_nodes(30))
     assert swarm.nodes["birch"].labels == labels
     assert [len(node.labels) for node in swarm.nodes.values()] == [10, 10, 10]
     assert all(SwarmService(each).template.constraints for each in swarm.services.values())
@@ -225,7 +234,7 @@ def test_only_the_labels_that_met_another_update_are_sent_again(monkeypatch):
 
     monkeypatch.setattr(swarm, "label_nodes", label_one)
     with pytest.raises(HostError, match="could not record the volumes of alder: no such node"):
-        swarm.deploy(stack(3))
+        swarm.deploy(on_all_nodes(3))
     assert [len(updates) for [updates] in swarm.calls_of("label_nodes")] == [3, 2]
     assert swarm.services == {}
 
@@ -243,7 +252,7 @@ def test_the_lock_is_confirmed_before_each_batch_of_services(monkeypatch, keeps_
 
     monkeypatch.setattr(swarm, "send", send_one)
     with nullcontext() if keeps_lock else pytest.raises(RefusedError, match="has lost its lock"):
-        swarm.deploy(stack(3))
+        swarm.deploy(on_all_nodes(3))
     assert len(swarm.services) == (3 if keeps_lock else 1)
 
 

@@ -100,11 +100,11 @@ def test_the_plan_says_on_which_node_an_existing_volume_stays():
     assert list(plan(DB, runs_on="alder").describe()) == ["The volume site_data stays on alder."]
 
 
-def test_new_volumes_are_spread_unless_a_service_connects_them():
+def test_new_volumes_join_the_stacks_data():
     services = {"a": entry("one"), "b": entry("one", "data"), "c": entry("two"), "d": entry("3")}
     records = plan(services, label="alder", copies=["alder"]).records
     assert {volume: node.name for volume, node in records.items()} == (
-        {"site_one": "alder", "site_two": "birch", "site_3": "cedar"}
+        {"site_one": "alder", "site_two": "alder", "site_3": "alder"}
     )
 
 
