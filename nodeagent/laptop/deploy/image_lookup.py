@@ -111,9 +111,10 @@ class ImageLookup:
         self, chosen: Mapping[str, Image], swarm: SwarmListing
     ) -> dict[str, EarlierImage]:
         """Return them for the services whose deployment depends on whether they are kept."""
-        earlier, locations = EarlierImages(self.stack, swarm, {}), Locations(swarm, self.keys, {})
-        if any(map(locations.nodes_of, earlier.volumes_without_image())):
-            earlier = replace(earlier, records=self.target.read_records(locations).history.volumes)
+        earlier = EarlierImages(self.stack, swarm, {})
+        if earlier.needs_records:
+            locations = self.target.read_records(Locations(swarm, self.keys, {}))
+            earlier = replace(earlier, records=locations.history.volumes)
         found = {}
         for wanted in self.stack.services:
             image, before = chosen[wanted.name], earlier.of(wanted)

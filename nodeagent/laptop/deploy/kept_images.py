@@ -6,7 +6,7 @@ so this looks at the services, and at the records of the volumes. This module ha
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -14,7 +14,7 @@ from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_volumes import named_volumes
-from nodeagent.shared.records.volume_records import Location
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX, Location, location_label
 from nodeagent.shared.swarm_listing import SwarmListing
 
 
@@ -45,19 +45,40 @@ class EarlierImages:
                 return leader
         return self._own(wanted) or self._leaders.get(tag) or self._in_stack.get(tag)
 
-    def volumes_without_image(self) -> Iterator[str]:
-        """Yield the volumes of which only the record can tell the image that has used them."""
+    @property
+    def needs_records(self) -> bool:
+        """Whether a new service has a volume whose last image only its record can tell."""
         for wanted in self.stack.services:
             is_new = wanted.name not in self.swarm.by_name
-            if is_new and wanted.pull_policy != "always" and self._own(wanted) is None:
-                yield from named_volumes(wanted.service)
+            if not is_new or wanted.pull_policy == "always" or self._own(wanted):
+                continue
+            if not self._labels.isdisjoint(map(location_label, self._volumes_of(wanted))):
+                return True
+        return False
+
+    def _volumes_of(self, wanted: ServiceSpec) -> list[str]:
+        return [*named_volumes(wanted.service), *self._once_anonymous.get(wanted.name, ())]
+
+    @cached_property
+    def _labels(self) -> set[str]:
+        labels = [label for node in self.swarm.nodes for label in node.labels]
+        return {label for label in labels if label.startswith(LOCATION_PREFIX)}
+
+    @cached_property
+    def _once_anonymous(self) -> dict[str, list[str]]:
+        """By the service: the volumes that `volume_name` has named, which are not in the file."""
+        found: dict[str, list[str]] = {}
+        for name in sorted(label.removeprefix(LOCATION_PREFIX) for label in self._labels):
+            if "." in name:
+                found.setdefault(name.partition(".")[0], []).append(name)
+        return found
 
     def _own(self, wanted: ServiceSpec) -> EarlierImage | None:
         """Return the service's image, or else that which has last used its data."""
         tag, present = images.name_of(wanted), self.swarm.by_name.get(wanted.name)
         if present and images.has_same_name(wanted, present):
             return EarlierImage(present.template.image, present)
-        for volume in named_volumes(wanted.service):
+        for volume in self._volumes_of(wanted):
             if user := self._by_volume.get((volume, tag)):
                 return user
             # The record must not undo an edit of the tag.

@@ -1,5 +1,7 @@
 """A registry that refuses or does not answer costs neither a running task nor the stored login.
 
+A new image in it does not restart a database.
+
 The registry is Debian's docker-registry. Its tokens come from a stand-in, which refuses a wrong
 login as ghcr.io does. Each test has a repository and a stack of its own.
 """
@@ -160,3 +162,61 @@ def test_the_login_in_docker_auth_config_comes_before_the_one_in_the_file(site):
     laptop = replace(site.laptop, environment={**site.laptop.environment, **variable})
     deploy_first(Planned(replace(site.owner, laptop=laptop)), "variable", "variable:1")
     assert_can_pull_again(site, "variable")
+
+
+# -- An image that declares a volume
+
+
+def push_database(site, image, build):
+    empty, file = site.laptop.home / "empty", site.laptop.home / "database.tar"
+    empty.mkdir(exist_ok=True)
+    config = {"Volumes": {"/data": {}}, "Env": [f"BUILD={image}-{build}"]}
+    images.write_box_with(file, "database:1", empty, config)
+    registry.push(site.owner.lab, file, f"{registry.ENDPOINT}/{image}")
+
+
+def database(image, *more):
+    return service(f"image: '{registry.ENDPOINT}/{image}', volumes: ['data:/data']", *more)
+
+
+def test_a_database_keeps_its_image_until_the_printed_command_is_run(site):
+    def write_with(key, release):
+        services = {key: database("kept:1", f"environment: {{RELEASE: {release}}}")}
+        site.write("kept", services, "volumes: {data: {}}")
+
+    def build_of(key):
+        return site.run_in(f"kept_{key}", "sh -c 'echo $BUILD'").removeprefix("kept:1-")
+
+    push_database(site, "kept:1", 1)
+    write_with("db", 1)
+    site.laptop.must(site.command("kept"))
+    push_database(site, "kept:1", 2)
+    site.assert_unchanged("kept")
+    write_with("renamed", 2)
+    said = site.laptop.must(f"{site.command('kept')} --prune")
+    assert build_of("renamed") == "1"
+
+    [pull] = volumes.commands_in(said)
+    site.laptop.must(pull)
+    assert build_of("renamed") == "2"
+
+    site.laptop.must("nodeagent undeploy demo kept --yes")
+    push_database(site, "kept:1", 3)
+    site.laptop.must(site.command("kept"))
+    assert build_of("renamed") == "2"
+
+
+def test_a_database_without_a_digest_keeps_the_image_of_its_container(site):
+    image, server = f"{registry.ENDPOINT}/public/bare:1", site.server
+    push_database(site, "public/bare:1", 1)
+    server.sh(
+        f"{volumes.CREATE} --name bare_db --label com.docker.stack.namespace=bare "
+        "--constraint node.role==manager --stop-signal KILL --mount src=bare_data,dst=/data "
+        f"{image} sleep 1d"
+    )
+    volumes.container(server, "bare_db")
+    push_database(site, "public/bare:1", 2)
+    server.sh(f"docker pull {image}")  # as another service with this tag would
+    site.write("bare", {"db": database("public/bare:1")}, "volumes: {data: {}}")
+    site.laptop.must(site.command("bare"))
+    assert site.run_in("bare_db", "sh -c 'echo $BUILD'") == "public/bare:1-1"

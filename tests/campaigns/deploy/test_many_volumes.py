@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import time
 
@@ -17,8 +18,12 @@ kill -KILL $deployment"""
 
 def test_each_node_is_updated_once_and_a_retry_continues(owner):
     server, since = owner["server1"], int(time.time())
-    service = {"image": cluster.BOX_IMAGE, "deploy": {"replicas": 0, "endpoint_mode": "dnsrr"}}
-    services = {f"s{n}": {**service, "volumes": [f"v{n}:/data"]} for n in range(COUNT)}
+    services = {}
+    for n, node in zip(range(COUNT), itertools.cycle(owner.machines)):
+        placement = {"constraints": [f"node.hostname=={node}"]}
+        deploy = {"replicas": 0, "endpoint_mode": "dnsrr", "placement": placement}
+        services[f"s{n}"] = {"image": cluster.BOX_IMAGE, "deploy": deploy}
+        services[f"s{n}"]["volumes"] = [f"v{n}:/data"]
     stack = {"services": services, "volumes": {f"v{n}": {} for n in range(COUNT)}}
     (owner.laptop.home / "many.yaml").write_text(json.dumps(stack))
 

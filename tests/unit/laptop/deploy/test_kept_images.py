@@ -7,12 +7,24 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodeagent.cli import make_parser
+from nodeagent.commands import deploy as deploy_command
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.plan_output import plan_json
 from nodeagent.shared.records.volume_records import Location, LocationHistory
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
-from tests.unit.laptop.deploy.test_data import DATA, DISPOSABLE, app, db, file, refusal, roll_back
+from tests.unit.laptop.deploy.stacks import stack_of
+from tests.unit.laptop.deploy.test_data import (
+    DATA,
+    DISPOSABLE,
+    NAMED,
+    app,
+    db,
+    file,
+    refusal,
+    roll_back,
+)
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
 MOUNT = f"volumes: ['data:{DATA}']"
@@ -62,6 +74,19 @@ def test_only_the_application_follows_its_tag_until_the_printed_command_is_run(s
     assert follow_pull_command(swarm, SHOP, command) == [["shop_db"]]
     assert (digests(swarm), swarm.deploy(SHOP)) == ({"db": NEW, "app": NEW}, [])
     assert "newer" not in str(swarm.said)
+
+
+@pytest.mark.parametrize(("options", "policy"), [([], "missing"), (["--pull"], "always")])
+def test_the_flag_overrides_the_file_and_is_repeated_in_advice(monkeypatch, options, policy):
+    deployment = Mock()
+    monkeypatch.setattr("nodeagent.laptop.deploy.deploy.Deployment", deployment)
+    monkeypatch.setattr("nodeagent.laptop.services.ask_manager", lambda *_: (None, None, 0))
+    monkeypatch.setattr(deploy_command, "logins_for", lambda *_: {})
+    words = ["deploy", "demo", "f", *options]
+    stack = stack_of("shop", {"services": {"db": {"image": "db", "pull_policy": "missing"}}})
+    deploy_command._deploy(Mock(), stack, "", make_parser(words).parse_args(words))
+    request = deployment.call_args.args[0]
+    assert (request.stack.services[0].pull_policy, request.command[1:]) == (policy, words)
 
 
 def test_keeping_an_image_needs_no_further_request_and_no_lock(swarm, monkeypatch):
@@ -213,13 +238,16 @@ def test_a_pull_that_comes_before_the_lock_is_not_undone(swarm):
 
 
 @pytest.mark.parametrize(("image", "expected"), [("db:1", OLD), ("db:2", NEW)])
-def test_the_record_of_a_kept_volume_has_the_digest_of_a_removed_service(swarm, image, expected):
-    swarm.deploy(file(db(MOUNT)))
+@pytest.mark.parametrize(("keys", "volume"), [(MOUNT, "shop_data"), ("", NAMED)])
+def test_the_record_of_a_volume_has_the_digest_of_a_removed_service(
+    swarm, image, expected, keys, volume
+):
+    swarm.deploy(file(db(keys)))
     record = Location("birch", "birch", images=(f"db:1@{OLD}",))
-    swarm.recorded = LocationHistory({"shop_data": record}, ())
+    swarm.recorded = LocationHistory({volume: record}, ())
     swarm.remove("service", ["shop_db"])
     push(swarm)
-    swarm.deploy(file(db(JOB, image, "job"), db(MOUNT, image)))
+    swarm.deploy(file(db(JOB, image, "job"), db(keys, image)))
     assert digests(swarm) == {"db": expected, "job": expected}
 
 
