@@ -210,9 +210,21 @@ def _show_backup(arguments: argparse.Namespace) -> None:
             raise RefusedError(
                 "this backup contains no files of yours: they come from backups.before in the spec"
             )
+        _keep_unpacked_out(arguments.unpack, backup.files)
         # It is unpacked in a second pass, now that it is known to be intact.
         open_backup(path, arguments.secrets_file, into=arguments.unpack)
         print(f"the files are in {arguments.unpack}")
+
+
+def _keep_unpacked_out(directory: Path, names: Iterable[str]) -> None:
+    from nodeagent.commands.messages import say_on_stderr
+    from nodeagent.laptop.ignore_files import keep_out
+    from nodeagent.machine.linux.files import LocalFiles
+
+    private = [directory / name for name in names]
+    if not os.path.lexists(directory):  # so it contains nothing else
+        private = [directory]
+    keep_out(LocalFiles(), "the backup's files", private, say_on_stderr)
 
 
 def backup_path(file: Path) -> Path:

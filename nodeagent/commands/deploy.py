@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from nodeagent.laptop.deploy.masking import StackMask
     from nodeagent.laptop.deploy.read.project import Project
     from nodeagent.laptop.deploy.specs import StackSpecs
     from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -101,13 +102,22 @@ def run(arguments: argparse.Namespace) -> int:
         print(override_file(_read_project(arguments), str(arguments.directory)), end="")
         return Exit.OK
     cluster = open_cluster(arguments.directory, may_ask_nodes=True)
+    from nodeagent.laptop.deploy.masking import mask_output
     from nodeagent.laptop.deploy.translate.stack import translate
 
     project = _read_project(arguments)
+    mask = mask_output(cluster, _as_typed(arguments))
+    mask.add_project(project)
     stack = translate(project)
+    mask.add_services(each.service for each in stack.services)
     if not arguments.plan:
         _ignore_secret_files(project, cluster.directory.files, cluster.say)
-    _deploy(cluster, stack, project.former_name or "", arguments)
+    try:
+        _deploy(cluster, stack, project.former_name or "", arguments, mask)
+    except RefusedError:
+        for warning in project.url_warnings:  # again, since the logs have filled the screen
+            (cluster.say_aside or cluster.say)(warning)
+        raise
     return Exit.OK
 
 
@@ -125,24 +135,20 @@ def _read_project(arguments: argparse.Namespace) -> Project:
 
 
 def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], None]) -> None:
-    """Files outside the project and the working directory are not in the user's repository."""
-    from nodeagent.laptop.ignore_files import keep_out_of_git, keep_out_of_images, report
+    from nodeagent.laptop.ignore_files import keep_stack_out
 
-    base = project.paths[0].parent
-    paths = [Path(os.path.abspath(path)) for path in project.secret_files]
-    others = [path for path in paths if not path.is_relative_to(os.path.abspath(base))]
-    changed = []
     try:
-        changed += keep_out_of_git(files, paths, base) + keep_out_of_git(files, others, Path())
-        changed += keep_out_of_images(files, paths, base)
-        changed += keep_out_of_images(files, others, Path())
-    except HostError as error:  # such as a checkout that is mounted read-only
+        keep_stack_out(files, project.secret_files, project.paths[0].parent, say)
+    except HostError as error:  # they exist already, so a refusal would protect nothing
         say(f"The stack's secrets are not ignored by git and Docker: {error}")
-    report("the stack's secrets", changed, say)
 
 
 def _deploy(
-    cluster: RemoteCluster, stack: StackSpecs, former_name: str, arguments: argparse.Namespace
+    cluster: RemoteCluster,
+    stack: StackSpecs,
+    former_name: str,
+    arguments: argparse.Namespace,
+    mask: StackMask,
 ) -> None:
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.commands.messages import say_on_stderr
@@ -164,6 +170,7 @@ def _deploy(
         switching=switching_services(stack, arguments),
     )
     server, swarm, listed_at = ask_manager(cluster, stack.name)
+    mask.add_services(each for each in swarm.services if each.stack == stack.name)
     target = DeployTarget(cluster, server)
     deployment = Deployment(request, target, cluster.directory, cluster.clock, cluster.say)
     if arguments.json:

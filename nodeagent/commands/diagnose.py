@@ -179,8 +179,10 @@ def run(arguments: argparse.Namespace) -> int:
     sys.dont_write_bytecode = True
     facts, verdict, service_verdict, took_s = _collect_and_judge(arguments)
     if arguments.bundle:
+        from nodeagent.commands.private_files import keep_private
         from nodeagent.diagnose import bundle
 
+        keep_private(arguments.bundle)
         bundle.write(
             arguments.bundle, facts, took_s, only=arguments.only, with_logs=arguments.with_logs
         )

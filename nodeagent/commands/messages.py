@@ -25,6 +25,7 @@ _PROGRAMS = (
     r"ssh (?:-|\S+@)",
     r"docker (?:--|context |node |service |stack |swarm |volume |login\b)",
     r"systemctl (?:start|stop|restart|enable|disable|unmask) ",
+    r"git (?:rm|-C|--literal-pathspecs) ",
     r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
 )
 _COMMAND_LINE = re.compile(rf"( +)((?:sudo )?(?:{'|'.join(_PROGRAMS)}).*)")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -243,9 +243,19 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
 
 
 def _receive(sender: Callable[[BinaryIO], int], arguments: argparse.Namespace) -> int:
-    from nodeagent.machine.volumes.download_stream import receive
+    from nodeagent.laptop.ignore_files import keep_out
+    from nodeagent.laptop.ignore_patterns import Wildcard
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.volumes.download_stream import INCOMPLETE_PREFIX, receive
 
-    return receive(sender, arguments.download, say, is_plan=arguments.plan)
+    directory: Path = arguments.download
+
+    def ignore(names: Iterable[str]) -> None:
+        incomplete = Wildcard(directory, f"{INCOMPLETE_PREFIX}*")
+        private = [directory / name for name in names]
+        keep_out(LocalFiles(), "the download", [*private, incomplete], say)
+
+    return receive(sender, directory, say, is_plan=arguments.plan, before_writing=ignore)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:

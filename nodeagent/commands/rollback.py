@@ -43,6 +43,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.laptop.deploy import rollback
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+    from nodeagent.laptop.deploy.masking import mask_output
     from nodeagent.laptop.deploy.observe import observe_services
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import find_manager
@@ -75,6 +76,9 @@ def run(arguments: argparse.Namespace) -> int:
         rollback_to=release,
         logins=logins_for(stack, cluster),
     )
+    mask = mask_output(cluster, request.command)
+    mask.add_services(release.content.swarm_services)
+    mask.add_services(each for each in swarm.services if each.stack == stack.name)
     deployment = Deployment(request, target, directory, cluster.clock, cluster.say)
     if arguments.plan:
         deployment.preview(swarm)

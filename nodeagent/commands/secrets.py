@@ -78,6 +78,7 @@ def add_to(commands: Any) -> None:
 
 def run_new(arguments: argparse.Namespace) -> int:
     """Write the keys of a new cluster; raises UsageError where it would replace a file."""
+    from nodeagent.commands.private_files import keep_private
     from nodeagent.commands.user_data import warn_if_output_is_readable
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
@@ -89,6 +90,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     if file == Path("-"):
         new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
         text = cluster_secrets.dump(new_secrets)
+        keep_private(file)
         sys.stdout.write(text.reveal())
         warn_if_output_is_readable()
         return Exit.OK
@@ -98,6 +100,7 @@ def run_new(arguments: argparse.Namespace) -> int:
         )
     new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
     text = cluster_secrets.dump(new_secrets)
+    keep_private(file)
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.backup import open_restore_source
 from nodeagent.commands.parser import add_command
+from nodeagent.commands.private_files import STANDARD_OUTPUT, keep_private
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
@@ -250,13 +251,16 @@ def write_files_for_all_roles(
     files = LocalFiles()
     pki = LocalPki()
     clock = SystemClock()
+    if secrets_file is not None and not cluster.is_secured:
+        raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
+    file = secrets_file or Path(SECRETS_FILE_NAME)
+    user_data_files = [Path(f"{role}.yaml") for role in key_files.possible_roles(cluster)]
+    key_files.refuse_other_files(user_data_files, files)
+    keep_private(*[file] * cluster.is_secured, *user_data_files)
     if cluster.is_secured and keys is None:
-        file = secrets_file or Path(SECRETS_FILE_NAME)
         if not files.exists(file):
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
         keys = key_files.load_or_create_keys(file, files, pki, clock)
-    elif secrets_file is not None and not cluster.is_secured:
-        raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
     now = clock.now()
     paths_written = key_files.write_user_data(cluster, Path(), keys, pki, files, now, merge)
     for path in paths_written:
@@ -292,7 +296,10 @@ def print_for_role(
         assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
         secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
-    sys.stdout.write(merge(user_data.render(cluster, role, secrets_json)))
+    text = merge(user_data.render(cluster, role, secrets_json))
+    if secrets_json is not None:
+        keep_private(STANDARD_OUTPUT)
+    sys.stdout.write(text)
     if secrets_json is not None:
         warn_if_output_is_readable()
     return Exit.OK

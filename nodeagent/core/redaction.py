@@ -8,14 +8,15 @@ Hexadecimal digests and ids are kept, because they are needed for comparisons. N
 half of a secret, so `shorten` redacts before it cuts.
 
 No pattern finds a password that stands alone. So the filters are not what protects secrets from
-workers: see shared/records/kv_keys.py.
+workers: see shared/records/kv_keys.py. A command that was given secrets masks their values, with
+core/known_secrets.py.
 """
 
 from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodeagent.core.control_characters import one_line, sanitize
@@ -161,9 +162,13 @@ class Redactor:
 
 def _without_secret(match: re.Match[str]) -> str:
     """Return a match without its secret; `password=` stays, to show what was there."""
-    group = next((name for name in ("secret", "quoted") if match.groupdict().get(name)), 0)
+    group = _secret_group(match)
     before = match.string[match.start() : match.start(group)]
     return before + REDACTED + match.string[match.end(group) : match.end()]
+
+
+def _secret_group(match: re.Match[str]) -> str | int:
+    return next((name for name in ("secret", "quoted") if match.groupdict().get(name)), 0)
 
 
 @functools.cache
@@ -174,6 +179,13 @@ def _compiled_patterns() -> list[tuple[str, re.Pattern[str]]]:
 def redact(text: str) -> str:
     """Return a text without whatever looks like a secret."""
     return Redactor().text(text)
+
+
+def find_secrets(text: str) -> Iterator[str]:
+    """Yield the parts of a text that look like secrets, except whole logins and queries of URLs."""
+    for rule, pattern in _compiled_patterns():
+        for match in () if rule.startswith("url-") else pattern.finditer(text):
+            yield match[_secret_group(match)]
 
 
 def is_secret_name(name: str) -> bool:

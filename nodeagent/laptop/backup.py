@@ -12,6 +12,8 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
 from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.ignore_files import keep_out
+from nodeagent.laptop.ignore_patterns import Wildcard
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
@@ -24,6 +26,7 @@ from nodeagent.laptop.ssh.cluster import (
 )
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
+from nodeagent.machine.linux.files import TEMPORARY_FILES
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process.command_output import receive_file
 from nodeagent.shared.backups import backup_names
@@ -91,6 +94,8 @@ def download(
     The end of a backup's name is the start of its SHA-256. Raises NoMachineAnswers.
     """
     target = directory / name
+    private = [Wildcard(directory, "*.backup"), Wildcard(directory, TEMPORARY_FILES)]
+    keep_out(cluster.directory.files, "the backup", private, cluster.say_aside or cluster.say)
     source = str(paths.BACKUPS / name)
     failures: dict[Target, HostError] = {}
 

@@ -11,6 +11,7 @@ from typing import IO
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import UsageError, own_line
+from nodeagent.laptop.ignore_files import keep_out, with_temporary
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.relay import run_on
 from nodeagent.laptop.ssh.cluster import (
@@ -60,6 +61,9 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
 
 def _save_snapshot(cluster: RemoteCluster, machine: Target, words: list[str], file: Path) -> int:
     """Save a snapshot with mode 600, because it contains tokens. The node keeps no copy."""
+    keep_out(
+        cluster.directory.files, file.name, with_temporary(file), cluster.say_aside or cluster.say
+    )
     exit_code = 0
 
     def write(output: IO[bytes]) -> None:

@@ -165,6 +165,7 @@ class ClusterRestore:
         """Give the rehearsal the cluster's keys and settings, but not its servers and commands."""
         files, own = self.directory.files, self.bootstrap.directory
         files.write(own.path / ".gitignore", "*\n", 0o644)
+        own.ignore_keys(self.bootstrap.say)
         credentials = restic_credentials.read_credentials(self.directory)
         for name, text in credentials.files.items():
             files.write(own.path / name, text, 0o600)

@@ -4,7 +4,8 @@ cli.py calls this before anything is printed. It also uses this module to check 
 came from writing to standard output: that is not a bug, and has its own message.
 
 All text leaves the program through these streams, so this is where control characters are removed.
-It is also where errors and warnings are wrapped for a terminal, whoever prints them.
+It is also where known secrets are masked, and where errors and warnings are wrapped for a terminal,
+whoever prints them.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import io
 import os
 import sys
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any, ClassVar, TextIO
 
 from nodeagent.core.control_characters import sanitize
@@ -50,6 +52,7 @@ def prepare(wrap_errors: Wrap | None = None) -> None:
 
     `wrap_errors` is applied to standard error, if that is a terminal.
     """
+    mask_with(None)
     for descriptor, name in enumerate(_MODES):
         if getattr(sys, name) is None:  # Python's value for a closed descriptor
             _reopen(descriptor, name)
@@ -64,6 +67,11 @@ def prepare(wrap_errors: Wrap | None = None) -> None:
             setattr(sys, name, _SanitizedStream(stream, wrap))
 
 
+def mask_with(mask: Callable[[str], str] | None) -> None:
+    """Pass all further text of this command through `mask`, including its last error."""
+    _SanitizedStream.mask = mask
+
+
 def count_writes() -> int:
     """Return a number that grows whenever something is written to either stream."""
     return _SanitizedStream.writes
@@ -73,6 +81,7 @@ class _SanitizedStream:
     """Wraps a stream and sanitizes the text that is written; all else is passed through."""
 
     writes: ClassVar[int] = 0
+    mask: ClassVar[Callable[[str], str] | None] = None
 
     def __init__(self, stream: TextIO, wrap: Wrap | None = None) -> None:
         self._stream = stream
@@ -80,7 +89,11 @@ class _SanitizedStream:
 
     def write(self, text: str) -> int:
         _SanitizedStream.writes += 1
-        shown = self._wrap(sanitize(for_terminal(text))) if self._wrap else sanitize(text)
+        shown = sanitize(for_terminal(text) if self._wrap else text)
+        if _SanitizedStream.mask:
+            shown = _SanitizedStream.mask(shown)
+        if self._wrap:
+            shown = self._wrap(shown)
         self._interrupt_if_closed(lambda: self._stream.write(shown))
         return len(text)
 
@@ -120,6 +133,21 @@ def _reopen(descriptor: int, name: str) -> None:
 def is_output_error(error: OSError) -> bool:
     """Whether this error is from writing to a standard output that is closed, full or failing."""
     return error.filename is None and error.errno in _WRITE_ERRORS
+
+
+def output_file() -> Path | None:
+    """Return the regular file to which standard output is redirected, if there is one."""
+    import fcntl
+
+    with contextlib.suppress(OSError, ValueError):
+        descriptor = sys.stdout.fileno()
+        if request := getattr(fcntl, "F_GETPATH", None):  # macOS
+            name = os.fsdecode(fcntl.fcntl(descriptor, request, bytes(1024)).partition(b"\0")[0])
+        else:
+            name = os.readlink(f"/proc/self/fd/{descriptor}")
+        if os.path.isfile(name) and os.path.samestat(os.stat(name), os.fstat(descriptor)):
+            return Path(name)
+    return None
 
 
 def raise_if_output_is_closed() -> None:

@@ -180,6 +180,7 @@ class Bootstrap:
             self._show_machines(request, facts, new_nodes)
         if request.is_plan:
             return bool(running_servers)
+        self.directory.ignore_keys(self.say)
         if running_servers:
             records.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]

@@ -7,10 +7,8 @@ through git, except for the files that contain keys.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
-import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -20,9 +18,8 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError, own_line
+from nodeagent.core.errors import RefusedError, SpecError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import ignore_files
 from nodeagent.laptop.directory.fingerprints import (
     Fingerprints,
     dump_fingerprints,
@@ -51,6 +48,7 @@ FILES_WITH_KEYS = (
     "/worker.yaml",
     "/restic.*",
     "/heartbeat.url",
+    "/machines.txt.orig",  # an Ansible inventory may contain passwords
 )
 _OLD_KNOWN_HOSTS = "/known_hosts.old"  # which `ssh-keygen -R` leaves
 # These keys are not compared with a node's: they only matter when a cluster is created, or follow
@@ -356,16 +354,13 @@ class ClusterDirectory:
 
     def ignore_keys(self, say: Callable[[str], None]) -> None:
         """Keep the keys out of git, and the directory out of images that are built around it."""
-        file = self.path / ignore_files.GITIGNORE
-        changed = ignore_files.append(self.files, file, FILES_WITH_KEYS)
-        ignore_files.append(self.files, file, [_OLD_KNOWN_HOSTS], "# ssh-keygen -R leaves this.")
-        path = Path(os.path.abspath(self.path))
-        if path == Path.cwd():  # the directory may be the build context itself
-            patterns = [pattern.lstrip("/") for pattern in FILES_WITH_KEYS]
-            changed += ignore_files.append(self.files, path / ignore_files.DOCKERIGNORE, patterns)
-        with contextlib.suppress(HostError):  # the user may not own the directory above
-            changed += ignore_files.keep_out_of_images(self.files, [path], path.parent)
-        ignore_files.report("the cluster's keys", changed, say)
+        from nodeagent.laptop import ignore_files, ignore_patterns  # not for the daily commands
+        from nodeagent.machine.linux.files import TEMPORARY_FILES
+
+        globs = [*(line.lstrip("/") for line in FILES_WITH_KEYS), TEMPORARY_FILES]
+        ignore_files.keep_directory_out(self.files, "the cluster's keys", self.path, globs, say)
+        file, comment = self.path / ignore_patterns.GITIGNORE, "# ssh-keygen -R leaves this."
+        ignore_patterns.append(self.files, file, [_OLD_KNOWN_HOSTS], comment)
 
 
 def shared_settings(node: Cluster) -> Cluster:

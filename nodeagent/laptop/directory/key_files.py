@@ -1,7 +1,7 @@
 """Reads and writes the files that contain a cluster's keys: secrets.json and the user-data.
 
 `nodeagent bootstrap` keeps them in the cluster directory, and `nodeagent user-data` in the current
-directory. They are written with mode 600.
+directory. They are written with mode 600, after the caller has kept them out of git and images.
 """
 
 from __future__ import annotations
@@ -63,15 +63,20 @@ def write_user_data(
 
 def replace_user_data(texts: Mapping[Path, str], files: Files) -> None:
     """Write user-data; raises RefusedError, with nothing written, if another file is there."""
-    for path in texts:
+    refuse_other_files(texts, files)
+    for path, text in texts.items():
+        files.write(path, text, 0o600)
+
+
+def refuse_other_files(user_data_files: Iterable[Path], files: Files) -> None:
+    """Raise RefusedError if one of these files exists, and is not user-data of ours."""
+    for path in user_data_files:
         old_text = files.read(path)
         if old_text is None:
             continue
         header = old_text[: user_data.MARKER_WITHIN]
         if user_data.GENERATED_MARKER not in header:
             raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
-    for path, text in texts.items():
-        files.write(path, text, 0o600)
 
 
 def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:

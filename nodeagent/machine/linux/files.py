@@ -33,6 +33,7 @@ if TYPE_CHECKING:  # the command `status` imports this module, and has to start 
     from nodeagent.machine.model import FileStatus
 
 STATUS_TIMEOUT_S = 2
+TEMPORARY_FILES = ".*.nodeagent-new"  # with the name of the file to replace for `*`
 
 
 class LocalFiles:
@@ -344,7 +345,7 @@ def _stat_regular_file(path: Path) -> os.stat_result | None:
 def _temporary_path(path: Path, name: str = "") -> Path:
     """Return a temporary path in the same directory, as a rename cannot cross file systems."""
     name = name or path.name
-    return path.with_name(f".{name}.nodeagent-new")
+    return path.with_name(TEMPORARY_FILES.replace("*", name))
 
 
 def _unzip(archive: Path, name: str, target: Path) -> None:

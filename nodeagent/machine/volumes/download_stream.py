@@ -15,7 +15,7 @@ import re
 import shutil
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
@@ -57,11 +57,17 @@ def forget_members(archive: Any) -> None:
 
 
 def receive(
-    producer: Producer, directory: Path, say: Callable[[str], None], *, is_plan: bool
+    producer: Producer,
+    directory: Path,
+    say: Callable[[str], None],
+    *,
+    is_plan: bool,
+    before_writing: Callable[[Collection[str]], None] = lambda _names: None,
 ) -> int:
     """Unpack a stream into a directory, and return the sender's exit code.
 
-    The files get their names only when all have arrived. Raises RefusedError and HostError.
+    The files get their names only when all have arrived. `before_writing` receives those names.
+    Raises RefusedError and HostError.
     """
     stream, exit_code = start_producer(producer)
     with stream:
@@ -75,6 +81,7 @@ def receive(
         if is_plan:
             say(one_line(f"Without --plan, this writes {', '.join(listed)}."))
             return exit_code.result()
+        before_writing(header.sizes)
         with _incomplete_directory(directory) as incomplete:
             is_complete = _Unpacker(incomplete, header, say).unpack(stream)
             stream.read(BUFFER_BYTES)  # the archive's padding

@@ -399,6 +399,7 @@ def test_a_download_is_intact_or_not_there(machines: Machines) -> None:
     assert main(["backup", "demo", "--download", "kept"]) == Exit.OK
     [file] = Path("kept").iterdir()
     assert (file.name, file.read_text(), file.stat().st_mode & 0o777) == (BACKUP, "content", 0o600)
+    assert "kept/*.backup" in Path(".dockerignore").read_text().splitlines()
 
 
 def test_a_relayed_error_begins_with_its_node(machines: Machines, capfd: Out) -> None:

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.core.errors import Problem, UsageError
+from nodeagent.core.errors import Problem, SpecError, UsageError
 from nodeagent.core.file_limits import MAX_BYTES
-from nodeagent.core.redaction import is_secret_name, redact
 from nodeagent.laptop.deploy.read import defaults, values
 from nodeagent.laptop.deploy.read.contents import read_content, with_env_files
 from nodeagent.laptop.deploy.read.merge import unique_items
 from nodeagent.laptop.deploy.read.nodes import Node, Scope
 from nodeagent.laptop.deploy.read.project import KeyPath, Place, Project
+from nodeagent.laptop.deploy.read.secrets import (
+    describe_broken_urls,
+    has_secrets,
+    secret_files,
+    secret_values,
+)
 from nodeagent.laptop.deploy.read.sources import Sources
+from nodeagent.laptop.deploy.read.variables import read_env_file
 from nodeagent.spec import document
 
 MAX_PROJECT_VALUES = 500_000  # in all files, with every alias, include and `extends` written out
@@ -27,6 +34,7 @@ PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 #: These keys of a service have no effect in a Swarm, so a wrong value in them cannot matter.
 _UNUSED_KEYS = ("build", "develop", "expose")
+_TEMPLATE = re.compile(r"(?i)(?<![a-z])(example|sample|template|dist)(?![a-z])")
 _ZERO_KEYS = re.compile(r"mem\w*|\w*size|delay|monitor")  # sizes and durations, which are texts
 
 
@@ -63,6 +71,8 @@ def read_project(
         raise error.in_file(str(paths[0])) from None
     model["name"] = name
     defaults.fill_in(model, variables)
+    secrets = secret_values(model, output.contents, sources.use, variables)
+    url_warnings = describe_broken_urls(model, sources.use)
     return Project(
         name=name,
         paths=paths,
@@ -72,27 +82,33 @@ def read_project(
         local_mounts=output.local_mounts,
         inactive_services=output.inactive_services,
         problems=_sorted(output.problems),
-        notes=[*sources.override_notes(), *(f"{note}." for note in _sorted(output.notes))],
+        notes=[
+            *sources.override_notes(),
+            *(f"{note}." for note in _sorted(output.notes)),
+            *url_warnings,
+        ],
         local_devices=output.local_devices,
         former_name=former_name,
-        secret_files=_secret_files(model, sources.use.env_files),
+        secret_files=secret_files(model, sources.use, secrets),
+        secrets=secrets,
+        url_warnings=url_warnings,
     )
 
 
-def _secret_files(
-    model: Mapping[str, Any], env_files: Mapping[Path, Mapping[str, str]]
-) -> list[Path]:
-    """Return the files of secrets, and the env files with a secret's value or with a password."""
-    secrets = [each for each in (model.get("secrets") or {}).values() if each]
-    names = {each.get("environment") for each in secrets}
-    return [Path(each["file"]) for each in secrets if each.get("file")] + [
-        path
-        for path, variables in env_files.items()
-        if any(
-            value and (name in names or is_secret_name(name) or redact(value) != value)
-            for name, value in variables.items()
-        )
-    ]
+def find_secret_files(env_files: Iterable[Path], stack_files: Iterable[Path]) -> list[Path]:
+    """Return the env files that contain secrets, and the secret files of these stacks.
+
+    It skips templates such as `.env.example`, and files that cannot be read.
+    """
+    found = []
+    for path in filter(os.path.isfile, env_files):
+        with contextlib.suppress(SpecError):
+            if not _TEMPLATE.search(path.name) and has_secrets(read_env_file(path, {}, [])):
+                found.append(path)
+    for path in filter(os.path.isfile, stack_files):
+        with contextlib.suppress(SpecError):
+            found += read_project([path], os.environ, name="any", profiles=["*"]).secret_files
+    return [path for path in dict.fromkeys(found) if not _TEMPLATE.search(path.name)]
 
 
 # -- The stack's name

@@ -216,6 +216,7 @@ def _build_scalar(source: yaml.ScalarNode, node: Node) -> Node:
         scope.use.add(text)
         text, reasons = expand_or_explain(text, scope.variables, scope.fallbacks, scope.env_file)
         scope.counter.add(text)
+        scope.use.add_urls(node.written, text, scope.variables, node.place)
         problems = tuple(node.place.problem("", *reason) for reason in reasons)
         return node._replace(value=None if problems else text, problems=problems)
     is_text = source.style or source.tag == document.STRING_TAG or (node.tag and text)

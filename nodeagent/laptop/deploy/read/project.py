@@ -48,6 +48,8 @@ class Project:
     #: The name that 0.5.0 chose for these files, if it differs. It ignored COMPOSE_PROJECT_NAME.
     former_name: str | None = None
     secret_files: Sequence[Path] = ()  # those of secrets, and env files with passwords
+    secrets: Collection[str] = field(default=(), repr=False)  # the values to mask in all output
+    url_warnings: Sequence[str] = ()  # those of `notes` that may explain why a service fails
 
     def place(self, *keys: str | int) -> Place:
         """Return where a value was last set, or else where its nearest parent was."""

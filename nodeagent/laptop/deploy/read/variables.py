@@ -15,6 +15,8 @@ from typing import Any
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.file_limits import MAX_LEVELS, STACK_FILE
+from nodeagent.laptop.deploy.read.project import Place
+from nodeagent.laptop.deploy.read.urls import ValueInUrl, find_in_urls
 from nodeagent.machine import input_file
 from nodeagent.spec import document
 
@@ -65,9 +67,16 @@ class VariableUse:
     #: The variables of env files that are derived from DIRECTORY_VARIABLES.
     local_names: set[str] = field(default_factory=lambda: set(DIRECTORY_VARIABLES))
     env_files: dict[Path, Mapping[str, str]] = field(default_factory=dict, repr=False)
+    in_urls: list[ValueInUrl] = field(default_factory=list, repr=False)
 
     def add(self, text: str) -> None:
         self.names |= _names_in(text)
+
+    def add_urls(self, text: str, expanded: str, known: Mapping[str, str], place: Place) -> None:
+        """Record the variables that a text has put into a URL's login or query."""
+        if "://" in expanded:
+            for name in sorted(_names_in(text)):
+                self.in_urls += find_in_urls(name, known.get(name, ""), expanded, place)
 
     def is_local(self, text: str) -> bool:
         """Whether a text refers to $HOME or $PWD, directly or through another variable."""
@@ -187,6 +196,7 @@ def read_env_file(
             problems += [Problem(str(path), line, name, *reason) for reason in reasons]
             expanded = found["double"] or found["bare"] or ""
             use.add(expanded)
+            use.add_urls(expanded, value, known, Place(str(path), line))
             if use.is_local(expanded) and name not in outer:
                 use.local_names.add(name)
         elif name in known:

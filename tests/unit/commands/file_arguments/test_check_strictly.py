@@ -148,7 +148,9 @@ def test_the_first_server_needs_nobodys_address(
     assert cli.main(["user-data", "cluster.yaml"]) == 0
     assert "so this is for the first server alone" in capfd.readouterr().err
     assert sorted(path.name for path in tmp_path.iterdir()) == [
-        *("cluster.yaml", "secrets.json", "server.yaml")
+        ".dockerignore",
+        ".gitignore",
+        *("cluster.yaml", "secrets.json", "server.yaml"),
     ]
 
 
