@@ -14,12 +14,13 @@ from functools import partial
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.volume_backups import disks
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Callback
-from nodeagent.machine.protocols import Clock, Host
+from nodeagent.machine.protocols import Clock, Files, Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
@@ -132,10 +133,10 @@ def watch(
     """Start threads that wake the loop on events, until `stop` is set.
 
     The events are: the Engine or one of nodeagent's containers has stopped, a routing rule is gone,
-    the cluster's keys in Consul have changed, a classic Swarm has another leader, or a new
-    machine's packages are installed. The registrar and the publisher are woken for keys that they
-    may depend on, and at the end of an outage of Consul. The watches of Consul and of the rules
-    also wake the loop when they begin, which covers all earlier events.
+    the cluster's keys in Consul have changed, a classic Swarm has another leader, a disk is mounted
+    or unmounted, or a new machine's packages are installed. The registrar and the publisher are
+    woken for keys that they may depend on, and at the end of an outage of Consul. The watches of
+    Consul and of the rules also wake the loop when they begin, which covers all earlier events.
     """
     wake = wakeups.wake
 
@@ -167,12 +168,32 @@ def watch(
     def on_packages() -> None:
         host.files.watch_lock(paths.PACKAGES_PENDING, wake)
 
+    def on_mounts() -> None:
+        host.files.watch_mounts(_DiskWatch(host.files, wakeups).on_change, stop)
+
     threads = []
-    for watcher in (on_engine, on_consul, on_primary, on_containers, on_rules, on_packages):
+    watchers = (on_engine, on_consul, on_primary, on_containers, on_rules, on_packages, on_mounts)
+    for watcher in watchers:
         thread = threading.Thread(target=watcher, name=watcher.__name__, daemon=True)
         thread.start()
         threads.append(thread)
     return tuple(threads)
+
+
+@dataclass
+class _DiskWatch:
+    """Wakes the step that guards the directories, if this node has any on a disk of their own."""
+
+    files: Files
+    wakeups: Wakeups
+    mounted: frozenset[tuple[str, str]] = frozenset()
+
+    def on_change(self) -> None:
+        with contextlib.suppress(HostError):
+            if self.files.names(paths.DIRECTORY_DISKS):
+                before, self.mounted = self.mounted, disks.mounted_disks(self.files)
+                if self.mounted != before:
+                    self.wakeups.wake_steps(["locations"])
 
 
 def _wake_readers(
@@ -234,6 +255,8 @@ def _steps_for(keys: KvKeys, key: str) -> frozenset[str]:
     if key.startswith(keys.data_locks):
         return STEPS_FOR_DATA_LOCK
     node = keys.node_of(key)
+    if key.startswith(keys.directory_checks(node)):
+        return frozenset({"locations"})
     steps_by_key = {
         keys.first_token_request(node): STEPS_FOR_TOKEN_REQUEST,
         keys.timeline(node): STEPS_FOR_READY_NODE,
@@ -242,6 +265,8 @@ def _steps_for(keys: KvKeys, key: str) -> frozenset[str]:
         keys.volume_grant(node): frozenset({"volumes"}),
         keys.volumes_news: frozenset({"volumes"}),
         keys.unidentified_volumes: frozenset({"locations"}),
+        keys.directories_news: frozenset({"locations"}),
+        keys.recorded_directories(node): frozenset({"locations"}),
         keys.drain_request(node): STEPS_FOR_DRAIN,
         keys.drain_status(node): STEPS_FOR_DRAIN,
         keys.restart_lock: STEPS_FOR_RESTART_LOCK,

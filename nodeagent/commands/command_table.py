@@ -211,6 +211,12 @@ INTERNAL_COMMANDS = {
     "identify-volumes": Command(
         "internal_commands", "record the identity of the volumes that tasks use; the agent runs it"
     ),
+    "guard-directories": Command(
+        "internal_commands", "keep tasks off directories whose disk is absent; the agent runs it"
+    ),
+    "check-directories": Command(
+        "internal_commands", "check what a move or a restore would replace; the agent runs it"
+    ),
     "self-test": Command(
         "internal_commands", "test whether containers work; the agent and bootstrap run it"
     ),

@@ -59,6 +59,8 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--directory", metavar="NAME", help=about)
     add("block-volumes", run_block_volumes)
     add("identify-volumes", run_identify_volumes)
+    add("guard-directories", run_guard_directories)
+    add("check-directories", run_check_directories)
     parser = add("self-test", run_self_test)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add("try-storage", run_try_storage, "sudo nodeagent try-storage")
@@ -125,16 +127,22 @@ def run_before_daemons(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.network.local_network import LocalNetwork
 
-    if ordinary_boot.is_as_recorded(LocalFiles(), LocalNetwork()):
-        log.info("this machine has the ids and the address that its disk records")
-        return Exit.OK
+    files = LocalFiles()
+    try:
+        if ordinary_boot.is_as_recorded(files, LocalNetwork()):
+            log.info("this machine has the ids and the address that its disk records")
+        else:
+            from nodeagent.agent import boot
+            from nodeagent.machine.local_host import local_host
+            from nodeagent.spec import spec
 
-    from nodeagent.agent import boot
-    from nodeagent.machine.local_host import local_host
-    from nodeagent.spec import spec
+            boot.prepare(spec.load(arguments.spec, spec.Spec), local_host())
+    finally:  # the daemons start in any case
+        if files.names(paths.DIRECTORY_DISKS):
+            from nodeagent.agent.features.volume_backups import disks
+            from nodeagent.machine.local_host import local_host
 
-    node_spec = spec.load(arguments.spec, spec.Spec)
-    boot.prepare(node_spec, local_host())
+            disks.guard_at_boot(local_host())
     return Exit.OK
 
 
@@ -263,6 +271,24 @@ def run_identify_volumes(_arguments: argparse.Namespace) -> int:
     from nodeagent.commands.backup import local_backup_job
 
     identity.identify_all(local_backup_job().host)
+    return Exit.OK
+
+
+def run_guard_directories(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volume_backups import bind_mounts
+    from nodeagent.commands.backup import local_backup_job
+
+    local = local_backup_job()
+    bind_mounts.guard(local.spec, local.host)
+    return Exit.OK
+
+
+def run_check_directories(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volume_backups import bind_mounts
+    from nodeagent.commands.backup import local_backup_job
+
+    local = local_backup_job()
+    bind_mounts.answer_checks(local.spec, local.host)
     return Exit.OK
 
 

@@ -29,6 +29,7 @@ from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.machine.swarm.services import data_name
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ def parse_subject(text: str) -> tuple[str, str]:
         raise UsageError(
             f"{text} is not a valid KIND/NAME, such as secret/db; the kinds: {', '.join(KINDS)}"
         )
-    return kind, name
+    return kind, (data_name(name) or name) if kind == "volume" else name
 
 
 def _check_subject(arguments: argparse.Namespace, what: str, selection: Selection) -> None:

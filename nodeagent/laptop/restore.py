@@ -307,7 +307,7 @@ class ClusterRestore:
         wanted = backup_volumes.of_cluster(backup, now)
         names = {name for restore in wanted for name in restore.names}
         known = manifest.repository_names
-        stored = opened.read_volumes(replace(stored, problems=()), known, names.__contains__)
+        stored = opened.read_volumes(replace(stored, problems=()), known, names)
         choice.check_sources(stored, source.selection)
         name = backup_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
         end = choice.end_for_volumes(stored, name, manifest.taken_at)

@@ -482,6 +482,15 @@ class FileStatus:
 
 
 @frozen_dataclass
+class ResolvedPath:
+    """Where a path leads."""
+
+    path: str  # without links; what does not exist is left as it is spelled
+    exists: bool
+    file_system_id: int = 0  # f_fsid of statfs(2)
+
+
+@frozen_dataclass
 class Droplet:
     """This machine's metadata, from the provider's metadata service."""
 

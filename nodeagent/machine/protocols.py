@@ -49,6 +49,7 @@ from nodeagent.machine.model import (
     FileStatus,
     Interface,
     Listener,
+    ResolvedPath,
     Rule,
     Unit,
 )
@@ -109,6 +110,9 @@ class Files(Protocol):
         A mount point is emptied, and the directory itself stays.
         """
 
+    def remove_if_empty(self, path: Path) -> None:
+        """Remove an empty directory, and leave anything else as it is."""
+
     def names(self, directory: Path) -> tuple[str, ...]:
         """Return the sorted names in a directory; none if the directory does not exist."""
 
@@ -117,6 +121,12 @@ class Files(Protocol):
 
     def status(self, path: Path) -> FileStatus | None:
         """Stat a path, following links; raises HostError quickly if its file system hangs."""
+
+    def resolve(self, path: Path) -> ResolvedPath | None:
+        """Follow a path's links; None if its file system hangs, or refuses."""
+
+    def watch_mounts(self, on_change: Callback, stop: Event) -> None:
+        """Call `on_change` whenever anything is mounted or unmounted, until `stop` is set."""
 
     def compile(self, directory: Path) -> None:
         """Write the missing bytecode files for the Python modules below a directory.

@@ -37,7 +37,6 @@ MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
 NO_WATCHDOG_TIMEOUT_S = 180  # as systemctl's own for a reload; systemd ends a stop after 90 s
-SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of its own
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 
@@ -79,7 +78,7 @@ class _MountTable:
             if self._poll is None:
                 self._changes += 1
                 with contextlib.suppress(OSError):
-                    descriptor = os.open(SYSTEMD_MOUNTINFO, os.O_RDONLY)
+                    descriptor = os.open(paths.MOUNT_INFO, os.O_RDONLY)
                     self._poll = select.poll()
                     self._poll.register(descriptor, select.POLLPRI)
             elif self._poll.poll(0):
@@ -525,7 +524,6 @@ MOUNT_PROPERTIES = (
     "ActiveEnterTimestampMonotonic",
 )
 MOUNTINFO = "/proc/self/mountinfo"  # the SourcePath of a mount that no file configures
-UDEV = Path("/run/udev/data")  # udev's properties of each device, by device number
 
 
 def possible_mount_points(path: Path) -> Sequence[Path]:
@@ -599,7 +597,7 @@ def _file_system_uuid(directory: Path) -> str:
     """
     try:
         device = directory.stat().st_dev
-        file = UDEV / f"b{os.major(device)}:{os.minor(device)}"
+        file = paths.UDEV_DATA / f"b{os.major(device)}:{os.minor(device)}"
         known = file.read_text("utf-8", "replace")
     except OSError:
         return ""

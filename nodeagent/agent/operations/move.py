@@ -18,6 +18,7 @@ from nodeagent.agent.features.volume_backups.backup_command import poll
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
 from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
+from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.steps import consul_config, swarm_mode
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
@@ -27,7 +28,7 @@ from nodeagent.core.quantities import GIB, format_size
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, data_name
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
@@ -83,10 +84,12 @@ class Move:
             if not self.is_plan:
                 waiting.until_up(self.host, (), move.services, self.directory, self.say)
             return
-        self._check_nodes(move, records, swarm)
+        remarks = self._check_nodes(move, records, swarm)
         self._records_of(move, records)
         self._check_storage()
         self._say_plan(move, records, swarm)
+        for line in remarks:
+            self.say(line)
         if self.is_plan:
             return
         self.confirm(f"Move {self.subject} to {self.node}?")
@@ -97,7 +100,7 @@ class Move:
     def _volume(self) -> str:
         """The volume's name, or the path of a bind mount; "" if the subject is a service."""
         kind, _, name = self.subject.partition("/")
-        return name.rstrip("/") if kind == "volume" else ""
+        return data_name(name) if kind == "volume" else ""
 
     def _concerns(self, restore: VolumeRestore) -> bool:
         return self.subject in restore.services or self._volume in restore.names
@@ -234,7 +237,8 @@ class Move:
 
     def _check_nodes(
         self, move: VolumeRestore, records: ClusterRecords, swarm: SwarmListing
-    ) -> None:
+    ) -> list[str]:
+        """Return what the plan has to say about the target's own files; raises RefusedError."""
         for name in (move.node, move.source):
             if name not in records.nodes or swarm.ready_node(name) is None:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
@@ -254,6 +258,7 @@ class Move:
                 f"{move.node} has less than {free_gib + 1} GiB free on Docker's disk, and needs "
                 f"{format_size(size + MIN_FREE_BYTES)}: make room, or choose another node"
             )
+        return DirectoryChecks(self.host, records, swarm, self.directory).run(move)
 
     def _check_storage(self) -> None:
         if self.host.files.free_bytes(paths.STATE) < consul_config.MIN_FREE_BYTES:

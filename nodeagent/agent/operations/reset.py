@@ -38,6 +38,7 @@ from nodeagent.agent.converge.cycle import (
     undo_steps,
 )
 from nodeagent.agent.features import encryption
+from nodeagent.agent.features.volume_backups import disks
 from nodeagent.agent.operations import adopt
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
@@ -269,6 +270,8 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
         node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())
         cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:
+        if disks.read_hidden(host.files):
+            apply(disks.PutBackDirectories(), host)
         for change in _own_file_removals(host):
             apply(change, host)
     return cycle

@@ -17,6 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply import Applier
 from nodeagent.laptop.deploy.completion import complete
+from nodeagent.laptop.deploy.directories import mounted_paths
 from nodeagent.laptop.deploy.handover import TimedOut
 from nodeagent.laptop.deploy.image_lookup import ImageLookup
 from nodeagent.laptop.deploy.locked_changes import LockedChanges
@@ -34,6 +35,7 @@ from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.maintenance_lock import describe_user
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.records.volume_records import VolumeRestore
@@ -41,8 +43,8 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import problems, writers
 from nodeagent.shared.volumes.judge import judge_volumes
 from nodeagent.shared.volumes.locations import Locations
-from nodeagent.shared.volumes.locks import Claim, DataLock
-from nodeagent.shared.volumes.mounts import is_concurrent, local_mounts
+from nodeagent.shared.volumes.locks import ANY_NEW_PATH, Claim, DataLock
+from nodeagent.shared.volumes.mounts import has_data, is_concurrent, local_mounts
 
 POLL_S = 1.0
 
@@ -194,6 +196,9 @@ class Deployment:
                 is_unrecorded = not labels.is_recorded(name)
                 if writers.is_data(name) and (is_sole_writer or is_unrecorded):
                     volumes |= {name, writers.directory_of(name, mount.driver_options, {})}
+            present = swarm.by_name.get(service.name)
+            if _written_paths(service) - (_written_paths(present) if present else set()):
+                volumes.add(ANY_NEW_PATH)
         name, owner = self._stack.name, describe_user(self.clock.now())
         command = "rollback" if self.request.rollback_to else "deploy"
         return Claim(f"{command} {name}", owner, (name,), tuple(sorted(volumes)))
@@ -337,6 +342,11 @@ class Deployment:
             yield f"To return to release {previous.number}:"
             words = (history.stack, "--to", str(previous.number))
             yield f"  {shell_command('nodeagent', 'rollback', self.directory.path, *words)}"
+
+
+def _written_paths(service: SwarmService) -> set[str]:
+    paths = {path for path, mount in mounted_paths(service) if not mount.is_read_only}
+    return paths if has_data(service) and (service.replicas or service.is_global) else set()
 
 
 def _without_lock() -> None:

@@ -6,7 +6,6 @@ directory, even an empty one. This module has no side effects.
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
@@ -15,7 +14,8 @@ from pathlib import PurePosixPath
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.target import Contents, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
+from nodeagent.shared.records.directory_records import DirectoryDisk
 from nodeagent.shared.volumes.judge import VolumeFacts
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (
@@ -25,6 +25,7 @@ from nodeagent.shared.volumes.mounts import (
     is_cleared_at_boot,
     tasks_per_node,
 )
+from nodeagent.shared.volumes.node_paths import is_within
 
 
 def mounted_paths(service: SwarmService) -> Iterator[tuple[str, Mount]]:
@@ -33,7 +34,7 @@ def mounted_paths(service: SwarmService) -> Iterator[tuple[str, Mount]]:
         path = mount.source if mount.kind == "bind" else device_of(mount.driver_options)
         is_provided = classify_source(mount) == "machine" and classify(service, mount) != "data"
         if path.startswith("/") and "{{" not in path and not is_provided:
-            yield posixpath.normpath(path), mount
+            yield data_name(path), mount
 
 
 @frozen_dataclass
@@ -73,6 +74,24 @@ class Directories:
         if volume.status != "recorded" or len(volume.homes) > 1 or not volume.users:
             return False
         return self.state(volume.homes[0], self.paths.get(volume.name, "")) == "missing"
+
+    def absent_disk(self, volume: VolumeFacts, node: SwarmNode) -> DirectoryDisk | None:
+        """Return the disk on which a node may have a directory's files, if that is not mounted.
+
+        Its agent knows the disks of the directories that tasks have used, and fstab any others.
+        """
+        path, listed = self.paths.get(volume.name), self.listings.get(node.name)
+        if path is None or (volume.location and volume.location.swarm_id != node.id):
+            return None
+        place = listed.paths.place(path) if listed else path
+        for disk in self.locations.absent_disks(node):
+            if volume.name in disk.sources or is_within(place, disk.mount_point):
+                return disk
+        mount_point = listed.paths.unmounted_above(place) if listed else ""
+        state = self.state(node, path)
+        if mount_point and (state == "missing" or (state == "empty" and not volume.users)):
+            return DirectoryDisk(mount_point, (), is_in_fstab=True)
+        return None
 
     def missing_path(self, service: SwarmService, node: SwarmNode) -> str:
         """Return a path that a service expects to find, but that a node lacks; "" for none."""

@@ -31,6 +31,7 @@ from nodeagent.shared.volumes.mounts import (
     real_mounts,
     volume_name,
 )
+from nodeagent.shared.volumes.node_paths import AS_TEXT, NodePaths
 from nodeagent.shared.volumes.writers import directory_of
 
 
@@ -137,7 +138,7 @@ class DataComparison:
         after: Mount | None,
     ) -> bool:
         """Whether the service finds the same files at a path, or the file shows where they went."""
-        if after and after.source and _place(before, path) == _place(after, path):
+        if after and after.source and self._are_same(earlier, before, after, path):
             return True
         if after and after.is_anonymous:  # it has opted out of the name that it was given
             return before.source == volume_name(earlier.name, path) and after.path == path
@@ -149,6 +150,19 @@ class DataComparison:
             return False
         is_mounted = any(mount.source == before.source for mount in service.template.mounts)
         return is_mounted or before.is_read_only or before.data_name in self._newly_written
+
+    def _are_same(self, earlier: SwarmService, before: Mount, after: Mount, path: str) -> bool:
+        """Whether two mounts show the same files at a path, on the nodes that have the data."""
+        if _place(before, path, AS_TEXT) == _place(after, path, AS_TEXT):
+            return True
+        volume = self.facts.get(before.data_name)
+        homes = (volume.homes if volume else ()) or self.locations.swarm.nodes_of(earlier)
+        nodes = [
+            self.listings[it.name].paths if it.name in self.listings else AS_TEXT for it in homes
+        ]
+        return bool(nodes) and all(
+            _place(before, path, it) == _place(after, path, it) for it in nodes
+        )
 
     @cached_property
     def _sources(self) -> set[str]:
@@ -378,9 +392,9 @@ def _covering(mounts: Mapping[PurePosixPath, Mount], path: str) -> Mount | None:
     return next((mounts[each] for each in (own, *own.parents) if each in mounts), None)
 
 
-def _place(mount: Mount, path: str) -> str:
+def _place(mount: Mount, path: str, node: NodePaths) -> str:
     """Return where a path of a container is: in a volume, or on the node."""
-    directory = directory_of(mount.source, mount.driver_options, {})
+    directory = node.directory(directory_of(mount.source, mount.driver_options, {}))
     inner = posixpath.relpath(path, mount.path)
     return posixpath.normpath(posixpath.join(directory, mount.subpath, inner))
 

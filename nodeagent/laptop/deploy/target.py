@@ -27,16 +27,18 @@ from nodeagent.laptop.ssh.cluster import (
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.machine.docker import data_on_node
-from nodeagent.machine.model import Entry, JsonObject
+from nodeagent.machine.model import ABSENT, Entry, JsonObject, ResolvedPath
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.jobs import LOG_LINES
+from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import node_report
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import LockStore
-from nodeagent.shared.volumes.mounts import SharedStorage
+from nodeagent.shared.volumes.mounts import SharedStorage, local_mounts
+from nodeagent.shared.volumes.node_paths import NodePaths, bind_sources, container_paths
 
 if TYPE_CHECKING:
     from nodeagent.shared.reports.backup_list import BackupListing
@@ -163,6 +165,30 @@ class NodeListings:
     anonymous: tuple[AnonymousVolume, ...] = ()
     #: Where the requested paths and volumes that have no files yet would get them.
     disks: Mapping[str, Disk] = field(default_factory=dict)
+    mountinfo: str = ""
+    fstab: str = field(default="", repr=False)
+    real_paths: Mapping[str, str] = field(default_factory=dict)  # of those that have links
+
+    @cached_property
+    def paths(self) -> NodePaths:
+        """It does not know which paths exist."""
+        volumes = {each.name: each for each in map(Volume, self.volumes)}
+        found = {path: ResolvedPath(real, exists=True) for path, real in self.real_paths.items()}
+        return NodePaths(self.mountinfo, self.fstab, volumes, found.get)
+
+    def report(self, paths: Collection[str], published: LocalVolumes | None) -> LocalVolumes:
+        """Return the node's report. Only its agent knows the disks that should be mounted."""
+        volumes, containers = self.paths.volumes, list(map(ListedContainer, self.containers))
+        report = node_report.build_report(
+            list(volumes.values()), containers, self.blocked, self.created, self.restored
+        )
+        absent = [
+            disk
+            for disk in (published.absent_disks if published else ())
+            if disk.is_replaced or not self.paths.mount_at(disk.mount_point)
+        ]
+        aliases = self.paths.aliases({*paths, *container_paths(containers, volumes)})
+        return replace(report, aliases=aliases, absent_disks=tuple(absent))
 
 
 @frozen_dataclass
@@ -201,25 +227,25 @@ class DeployTarget:
     ) -> tuple[Locations, dict[str, NodeListings]]:
         """Replace these nodes' reports, which lag."""
         keys, entries = locations.keys, dict(locations.entries)
-        found = self.list_nodes(nodes, sources)
+        mounts = [mount for each in locations.swarm.services for mount in local_mounts(each)]
+        paths = bind_sources([*sources, *(mount.source for mount in mounts)])
+        found = self.list_nodes(nodes, sources, paths)
         for name, listed in found.items():
-            report = node_report.build_report(
-                [Volume(each) for each in listed.volumes],
-                [ListedContainer(each) for each in listed.containers],
-                listed.blocked,
-                listed.created,
-                listed.restored,
-            )
+            published = entries.get(keys.local_volumes(name), ABSENT).value
+            report = listed.report(paths, json_records.parse(LocalVolumes, published))
             shared = SharedStorage.find(listed.mounts, listed.volumes)
             entries[keys.local_volumes(name)] = Entry(json_records.dump(report), 0)
             entries[keys.shared_storage(name)] = Entry(json_records.dump(shared), 0)
         return replace(locations, entries=entries), found
 
     def list_nodes(
-        self, nodes: Collection[SwarmNode], sources: Collection[str] = ()
+        self,
+        nodes: Collection[SwarmNode],
+        sources: Collection[str] = (),
+        paths: Collection[str] = (),
     ) -> dict[str, NodeListings]:
         """Return the listings by the node's name. A node that does not answer is left out."""
-        script = script_for(data_on_node.volumes_and_containers, sorted(sources))
+        script = script_for(data_on_node.volumes_and_containers, sorted(sources), sorted(paths))
         return self._read_each(nodes, lambda _: script, NodeListings, COMMAND_TIMEOUT_S)
 
     def examine_images(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep
@@ -14,6 +15,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups import restore_advice
 from nodeagent.shared.disruption import describe_stopped
+from nodeagent.shared.records.directory_records import DirectoryDisk
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.volumes import carry_advice, pins, problems
 from nodeagent.shared.volumes.judge import VolumeFacts
@@ -168,9 +170,9 @@ class VolumeAdvice:
         names = " and ".join(each.name for each in members)
         return f"All tasks of {names} run on {node.name}, because they share {source}."
 
-    def kept_away(self, service: SwarmService, paths: Mapping[str, str]) -> str:
-        """`paths` has what each node lacks."""
-        nodes, path = ", ".join(sorted(paths)), min(paths.values())
+    def kept_away(self, service: SwarmService, lacked: Mapping[str, str]) -> str:
+        """`lacked` has the path that each node lacks."""
+        nodes, path = ", ".join(sorted(lacked)), min(lacked.values())
         return f"{service.name} does not run on the nodes without the files of {path}: {nodes}."
 
     def split_group(self, group: SharingGroup) -> str:
@@ -302,6 +304,23 @@ class VolumeAdvice:
             advice += ["To restore its last backup:", f"  {restore}"]
         advice += ["To continue without that data:", self._mkdir(node, path)]
         return VolumeRefusal(service, f"its data is lost: {node.name} no longer has {path}", advice)
+
+    def absent_disk(
+        self, service: SwarmService, name: str, node: SwarmNode, disk: DirectoryDisk
+    ) -> VolumeRefusal:
+        """A disk without sources is known only from fstab."""
+        ssh = shell_command("nodeagent", "ssh", self.directory.path, node.name, "--")
+        advice = ["Mount that disk, and deploy again."]
+        if mount := problems.mount_command(disk):
+            advice = ["Attach that disk, mount it, and deploy again:", f"  {ssh} {mount}"]
+        if disk.sources:
+            advice.append("If it is lost or was replaced:")
+            advice.append(f"  {ssh} {shell_command('rm', str(disk.file))}")
+        else:
+            advice.append(f"If it is no longer needed, remove it from {paths.FSTAB} there.")
+        return VolumeRefusal(
+            service, f"it cannot use {name} on {node.name}: {disk.problem}", advice
+        )
 
     def stray_copy(self, service: SwarmService, message: str) -> VolumeRefusal:
         diagnose = shell_command("nodeagent", "diagnose", self.directory.path, service.name)

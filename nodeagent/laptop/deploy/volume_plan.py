@@ -12,7 +12,7 @@ from dataclasses import field
 from functools import cached_property
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.directories import Directories
+from nodeagent.laptop.deploy.directories import Directories, mounted_paths
 from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.placement import Decisions, Placement, Records
 from nodeagent.laptop.deploy.switches import Carry, DataComparison, lost_by_removal
@@ -279,7 +279,8 @@ class VolumePlanner:
         """Return the first kind that has any, since its fix may change the later ones."""
         switches = [e for e in self._comparison.switches if not self._may_switch(e.service)]
         return (
-            [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
+            list(self._refuse_absent_disks())
+            or [*self.refuse_unfinished_restores(), *self._refuse_deleted_volumes()]
             or list(map(self.advice.stopped_data, self._comparison.stopped_data))
             or [*self.advice.switches(switches), *self._refuse_removals()]
             or [*self._refuse_stray_copies(), *self._decisions.refusals]
@@ -300,6 +301,19 @@ class VolumePlanner:
             has_record = any(service.name in each.services for each in self.locations.restores)
             if present and holds.is_held(present) and not has_record:
                 yield self.advice.held(service)
+
+    def _refuse_absent_disks(self) -> Iterator[VolumeRefusal]:
+        """Yield one refusal for each disk, because the files may be on it."""
+        found = {}
+        for service in self.services:
+            names = [it.data_name for _, it in mounted_paths(service) if not it.is_read_only]
+            allowed = self.locations.allowed_ids(service) if names else ()
+            for node in (each for each in self.locations.swarm.nodes if each.id in allowed):
+                for volume in (self._facts[name] for name in names if name in self._facts):
+                    if disk := self._directories.absent_disk(volume, node):
+                        refusal = self.advice.absent_disk(service, volume.name, node, disk)
+                        found[node.id, disk.mount_point] = refusal
+        return iter(found.values())
 
     def _refuse_deleted_volumes(self) -> Iterator[VolumeRefusal]:
         reported: set[str] = set()

@@ -127,8 +127,11 @@ def _has_content(directory: str) -> bool:
 # -- Volumes and directories
 
 
-def volumes_and_containers(sources: "list[str]") -> "dict[str, Any]":
-    """Return the fields of `NodeListings`. `sources` are the paths and volumes to look into."""
+def volumes_and_containers(sources: "list[str]", other_paths: "list[str]") -> "dict[str, Any]":
+    """Return the fields of `NodeListings`.
+
+    `sources` are the paths and volumes to look into. Of `other_paths`, only the links matter.
+    """
     volumes = ask_engine("/volumes")["Volumes"] or []
     containers = ask_engine("/containers/json?all=1")
     blocked, created, directories = [], {}, {}
@@ -141,8 +144,8 @@ def volumes_and_containers(sources: "list[str]") -> "dict[str, Any]":
             if not os.path.exists(directory):
                 blocked.append(volume["Name"])
     anonymous = [each for container in containers for each in _anonymous_volumes(container)]
-    sources = [*sources, *(each["volume"] for each in anonymous)]
-    places = {each: each if each.startswith("/") else directories.get(each, "") for each in sources}
+    names = [*sources, *(each["volume"] for each in anonymous)]
+    places = {each: each if each.startswith("/") else directories.get(each, "") for each in names}
     states = in_threads(_state_of, places.values(), _SEARCH_TIMEOUT_S)
     report = json.loads(read_text(paths.VOLUMES_REPORT) or "{}")
     return {
@@ -155,8 +158,26 @@ def volumes_and_containers(sources: "list[str]") -> "dict[str, Any]":
         # A file system that does not answer may well have files.
         "contents": {source: states.get(place, "files") for source, place in places.items()},
         "anonymous": anonymous,
-        "disks": _disks(places, states, volumes),
+        "disks": _disks({each: places[each] for each in sources}, states, volumes),
+        **_real_paths([*sources, *other_paths], volumes, containers),
     }
+
+
+def _real_paths(sources: "list[str]", volumes: Any, containers: Any) -> "dict[str, Any]":
+    """Return what `NodePaths` needs to know, if any of these mounts is a path."""
+    mounts = [mount for each in containers for mount in each.get("Mounts") or ()]
+    sources = [*sources, *(each["Source"] for each in mounts if each["Type"] == "bind")]
+    sources += [str((each.get("Options") or {}).get("device")) for each in volumes]
+    wanted = {posixpath.normpath(each) for each in sources if each.startswith("/")}
+    if not wanted:
+        return {}
+    fstab = read_text(paths.FSTAB)
+    wanted.update(re.findall(r"(?m)^\s*[^#\s]\S*\s+(/\S*)", fstab))
+    real = in_threads(os.path.realpath, wanted, _SEARCH_TIMEOUT_S)
+    for volume in (each for each in volumes if each["Driver"] == "local"):
+        real[volume["Mountpoint"]] = os.path.realpath(volume["Mountpoint"])
+    links = {path: found for path, found in real.items() if found != path}
+    return {"mountinfo": read_text(paths.MOUNT_INFO), "fstab": fstab, "real_paths": links}
 
 
 def _disks(places: "dict[str, str]", states: "dict[str, str]", volumes: Any) -> "dict[str, Any]":

@@ -30,10 +30,15 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.file_limits import MAX_BYTES
 
 if TYPE_CHECKING:  # the command `status` imports this module, and has to start quickly
-    from nodeagent.machine.model import FileStatus
+    from threading import Event
+
+    from nodeagent.machine.model import FileStatus, ResolvedPath
 
 STATUS_TIMEOUT_S = 2
 TEMPORARY_FILES = ".*.nodeagent-new"  # with the name of the file to replace for `*`
+STOP_CHECK_MS = 60_000
+
+_being_resolved: set[Path] = set()
 
 
 class LocalFiles:
@@ -153,6 +158,10 @@ class LocalFiles:
             else:
                 path.unlink(missing_ok=True)
 
+    def remove_if_empty(self, path: Path) -> None:
+        with contextlib.suppress(OSError):
+            path.rmdir()
+
     def names(self, directory: Path) -> tuple[str, ...]:
         with _as_host_error("list", directory):
             try:
@@ -195,6 +204,42 @@ class LocalFiles:
             if os.strerror(errno.ENOENT) in error.cause:
                 return None
             raise
+
+    def resolve(self, path: Path) -> ResolvedPath | None:
+        """Use a thread, which is left behind if a file server does not respond."""
+        import threading
+
+        from nodeagent.machine.model import ResolvedPath
+
+        found: list[ResolvedPath] = []
+
+        def look_up() -> None:
+            with contextlib.suppress(OSError, ValueError):
+                real = os.path.realpath(path)
+                try:
+                    found.append(ResolvedPath(real, True, os.statvfs(real).f_fsid))
+                except (FileNotFoundError, NotADirectoryError):
+                    found.append(ResolvedPath(real, exists=False))
+            _being_resolved.discard(path)
+
+        if path not in _being_resolved:
+            _being_resolved.add(path)
+            thread = threading.Thread(target=look_up, daemon=True)
+            thread.start()
+            thread.join(STATUS_TIMEOUT_S)
+        return found[0] if found else None
+
+    def watch_mounts(self, on_change: Callable[[], None], stop: Event) -> None:
+        import select
+
+        from nodeagent.core.paths import MOUNT_INFO
+
+        with contextlib.suppress(OSError), MOUNT_INFO.open("rb") as table:
+            poll = select.poll()
+            poll.register(table, select.POLLPRI)  # proc_pid_mounts(5)
+            while not stop.is_set():
+                if poll.poll(STOP_CHECK_MS):
+                    on_change()
 
     def compile(self, directory: Path) -> None:
         import compileall

@@ -29,6 +29,29 @@ def parse_mount_table(table: str) -> list[MountEntry]:
     return entries
 
 
+class MountInfo(NamedTuple):
+    """A line of /proc/PID/mountinfo: proc_pid_mountinfo(5)."""
+
+    id: str
+    parent_id: str
+    device: str  # MAJOR:MINOR, which all mounts of one file system have in common
+    root: str  # the directory of that file system that is mounted
+    mount_point: str
+    file_system: str
+
+
+def parse_mountinfo(table: str) -> list[MountInfo]:
+    mounts = []
+    for line in table.split("\n"):
+        head, _, tail = line.partition(" - ")
+        fields = [_unescape(field) for field in head.split(" ")]
+        if len(fields) >= 6 and tail:
+            mount_id, parent_id, device, root, mount_point = fields[:5]
+            file_system = tail.partition(" ")[0]
+            mounts.append(MountInfo(mount_id, parent_id, device, root, mount_point, file_system))
+    return mounts
+
+
 def mounted_at_boot(fstab: str) -> list[str]:
     """Return the mount points in /etc/fstab, except for swap and `noauto` entries."""
     return [

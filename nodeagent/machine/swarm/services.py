@@ -121,8 +121,17 @@ class Mount(JsonView):
 
     @property
     def data_name(self) -> str:
-        """The name of its data in records and backups: the source without a trailing slash."""
-        return self.source.rstrip("/")
+        return data_name(self.source)
+
+
+def data_name(source: str) -> str:
+    """Return the name of a mount's data in records and backups; "" for the root directory.
+
+    The Engine cleans a path in the same way, without looking at its links.
+    """
+    if not source.startswith("/"):
+        return source.rstrip("/")
+    return posixpath.normpath(f"/{source.lstrip('/')}").rstrip("/")
 
 
 class Platform(JsonView):

@@ -111,6 +111,17 @@ class VolumeEngine(DockerDaemon):
             else:
                 client.restart(container.id)
 
+    def has_mounted(self, container: ListedContainer, directory: Path) -> bool:
+        """Whether a running container has this very directory, whatever its path was."""
+        process_id = 0
+        with self._call("inspect a container of") as client, _ignore_other_state():
+            process_id = client.inspect_container(container.id)["State"]["Pid"]
+        for mount in container.mounts:
+            with contextlib.suppress(OSError):
+                if directory.samefile(f"/proc/{process_id}/root{mount.target}"):
+                    return True
+        return False
+
     def run_in(self, container_id: str, command: str, timeout_s: float) -> None:
         """Run a shell command in a container; raises HostError if it fails or prints its dump.
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import stat
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ _RSYNC = ("rsync", "-aHAXS", "--numeric-ids", "--delete", "--modify-window=-1")
 _FILES_VANISHED = 24  # rsync's exit code
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # renameat2(2)
 _STATX_BTIME, _STATX_BYTES, _BTIME_OFFSET = 0x800, 256, 80  # statx(2)
+_MAX_LINKS = 40  # path_resolution(7)
 _BLOCK_BYTES = 512  # the unit of `st_blocks`
 
 
@@ -127,6 +129,42 @@ def copy(source: Path, into: Path, stale: Iterable[ChangedFile], timeout_s: floa
 def resolve(path: Path) -> Path:
     """Resolve a path's symbolic links, as Docker does for the source of a bind mount."""
     return Path(os.path.realpath(path))
+
+
+def links_on_the_way(path: Path) -> list[str]:
+    """Return the symbolic links through which a path leads, each by its path without links."""
+    links: list[str] = []
+    reached, rest = Path("/"), list(path.parts[1:])
+    while rest and len(links) < _MAX_LINKS:
+        part = rest.pop(0)
+        following = reached.parent if part == ".." else reached / part
+        if os.path.islink(following):
+            links.append(str(following))
+            rest[:0] = Path(os.readlink(following)).parts
+        else:
+            reached = following
+    return links
+
+
+def parents_of(path: Path) -> tuple[str, ...]:
+    """Return `UID:GID:MODE` for each directory above a path, the nearest first."""
+    with contextlib.suppress(OSError):  # it was inside a directory that has been set aside
+        found = map(os.stat, list(path.parents)[:-1])
+        return tuple(f"{it.st_uid}:{it.st_gid}:{stat.S_IMODE(it.st_mode):o}" for it in found)
+    return ()
+
+
+def make_parents(path: Path, described: Sequence[str]) -> None:
+    """Create the missing directories above a path, as `parents_of` has described them."""
+    for parent, text in reversed(list(zip(path.parents, described, strict=False))):
+        fields = re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):([0-7]{1,4})", text)
+        if fields and not os.path.lexists(parent) and parent.parent.is_dir():
+            with _as_host_error("make the directory", parent):
+                new = parent.with_name(f"{parent.name}.nodeagent-new")  # a kill leaves only this
+                new.mkdir(exist_ok=True)
+                os.chown(new, int(fields[1]), int(fields[2]), follow_symlinks=False)
+                new.chmod(int(fields[3], 8))
+                new.rename(parent)
 
 
 def is_mount_point(path: Path) -> bool:

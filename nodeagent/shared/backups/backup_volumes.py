@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.records.job_records import JobResult
@@ -61,7 +61,7 @@ def is_source_of(source: str, name: str) -> bool:
     """Whether a mount's source matches a name; it may have templates like `{{.Task.Slot}}`."""
     if name == source or ".." in name.split("/"):
         return name == source
-    literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
+    literals = re.split(r"\{\{.*?\}\}", data_name(source))
     return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
 
 

@@ -26,6 +26,7 @@ from nodeagent.shared.backups import old_backups
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password, taken_at
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.volume_records import BackupRole, Consistency, VolumeBackup
+from nodeagent.shared.volumes.node_paths import same_directory
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
 CONSISTENT: Consistency = "consistent"
@@ -77,6 +78,8 @@ def volume_tags(backup: VolumeBackup) -> list[str]:
         "serial": [backup.serial],
         "created": [backup.created],
         "role": filter(None, [backup.role]),
+        "alias": backup.aliases,
+        "parents": filter(None, ["/".join(backup.parents)]),
     }
     words = [_RESTORED] if backup.is_restored else []
     if backup.consistency != "inconsistent":
@@ -130,6 +133,8 @@ def volume_backups(repository: str, snapshots: Iterable[Snapshot]) -> list[Volum
             services=_values(each, "service"),
             stored_with=_values(each, "with"),
             role=next((r for r in get_args(BackupRole) if r == _word(each, "role")), ""),
+            aliases=_values(each, "alias"),
+            parents=tuple(filter(None, _word(each, "parents").split("/"))),
         )
         for each in snapshots
         if _word(each, "volume")
@@ -219,13 +224,17 @@ class Storage:
         self,
         stored: StoredBackups,
         repositories: Iterable[str],
-        is_wanted: Callable[[str], bool] = lambda _volume: True,
+        wanted: Collection[str] = (),
+        aliases_on: Callable[[str], Mapping[str, str]] = lambda _node: {},
     ) -> StoredBackups:
-        """Add the backups of the wanted volumes in these repositories."""
+        """Add the backups of the wanted volumes in these repositories; of all, if none is named.
+
+        `aliases_on` returns what a node has reported about its paths.
+        """
         names = sorted(filter(_REPOSITORY_NAME.fullmatch, set(repositories)))
         with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             read = list(pool.map(self._read_repository, names))
-            backups = [each for part in read for each in part.volumes if is_wanted(each.volume)]
+            backups = [it for part in read for it in _named(part.volumes, wanted, aliases_on)]
             volumes = list(pool.map(self._with_size, backups))
         problems = [problem for part in (stored, *read) for problem in part.problems]
         failures = {name: cause for part in read for name, cause in part.failures.items()}
@@ -247,6 +256,32 @@ class Storage:
                 size = self.repository(backup.repository).size(backup.snapshot_id)
                 return replace(backup, size=size)
         return backup
+
+
+def _named(
+    backups: Sequence[VolumeBackup],
+    wanted: Collection[str],
+    aliases_on: Callable[[str], Mapping[str, str]],
+) -> Sequence[VolumeBackup]:
+    """Return one repository's backups of these volumes, even if they were spelled otherwise."""
+    if not (wanted and backups):
+        return backups
+    names: dict[str, str] = {}
+    for name in wanted:
+        with_it = [(it.volume, *it.aliases) for it in backups if name in (it.volume, *it.aliases)]
+        same = same_directory(name, aliases_on(backups[0].node)).union(*with_it[-1:])
+        names |= dict.fromkeys(same, name)
+    names |= {name: name for name in wanted}
+    return [
+        replace(
+            each,
+            volume=names[each.volume],
+            stored_with=tuple(names.get(other, other) for other in each.stored_with),
+            parents=each.parents if each.volume in wanted else (),
+        )
+        for each in backups
+        if each.volume in names
+    ]
 
 
 def _unreadable(repository: str, snapshot_ids: Collection[str]) -> list[str]:

@@ -154,6 +154,11 @@ class KvKeys:
         return f"{self.prefix}worker/unidentified-volumes"
 
     @property
+    def directories_news(self) -> str:
+        """A value that changes with the keys about any node's directories, to wake the workers."""
+        return f"{self.prefix}worker/directories"
+
+    @property
     def awaited_volumes(self) -> str:
         """The volumes that await a restore, so that no container may mount them empty."""
         return f"{self.prefix}worker/awaited-volumes"
@@ -241,6 +246,14 @@ class KvKeys:
     def local_volumes(self, node: str) -> str:
         """The volumes that this node has, and the plain containers that write to them."""
         return f"{self.node_prefix(node)}local-volumes"
+
+    def recorded_directories(self, node: str) -> str:
+        """The bind mounts whose live copy this node has, which a worker cannot read as labels."""
+        return f"{self.node_prefix(node)}recorded-directories"
+
+    def directory_checks(self, node: str) -> str:
+        """The prefix of the questions whether a command may replace directories of this node."""
+        return f"{self.node_prefix(node)}directory-checks/"
 
     def volume_grant(self, node: str) -> str:
         """The password of this node's repository, and the other values that servers grant it."""

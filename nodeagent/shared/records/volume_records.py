@@ -17,13 +17,15 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
 from nodeagent.shared.records.backup_records import is_overdue
+from nodeagent.shared.records.directory_records import DirectoryDisk
 from nodeagent.shared.records.kv_keys import Name
 
 NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node a new repository
 # Of these records. Raise it whenever a grant changes, or servers of two releases would keep
 # overwriting each other's grants.
-FORMAT = 5
+FORMAT = 6
 MIN_FORMAT = 4  # that of release 0.6.0; restores and moves refuse a node with a lower one
+CHECKS_FORMAT = 6  # from which a node checks whose directories it replaces
 LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is
 
 #: `consistent`: all files are from one instant. `dump`: only the owner's dump is known to be
@@ -119,6 +121,9 @@ class LocalVolumes:
     # The directories of the volumes that are bind mounts, by the volume's name.
     devices: Mapping[str, str] = field(default_factory=dict)
     anonymous: tuple[AnonymousVolume, ...] = ()
+    aliases: Mapping[str, str] = field(default_factory=dict)  # see `NodePaths.aliases`
+    deleted: tuple[str, ...] = ()  # the recorded directories that it no longer has
+    absent_disks: tuple[DirectoryDisk, ...] = ()
 
 
 @frozen_dataclass
@@ -161,6 +166,8 @@ class VolumeBackup:
     services: tuple[str, ...] = ()
     stored_with: tuple[str, ...] = ()  # the other volumes that were copied at the same instant
     role: BackupRole = ""
+    aliases: tuple[str, ...] = ()  # other paths and names that its directory had on its node
+    parents: tuple[str, ...] = ()  # of a bind mount: see `directories.parents_of`
 
     @property
     def node(self) -> str:
@@ -402,6 +409,8 @@ class GrantedRestore:
     is_move: bool = False
     # The images to pull while the services still run elsewhere, each with its login or "".
     images: Mapping[str, str] = field(default_factory=dict, repr=False)
+    planned: tuple[str, ...] | None = None  # as `Replacement.services`
+    relocates: bool = False
 
 
 @frozen_dataclass
@@ -415,6 +424,7 @@ class GrantedSave:
     stop_timeout_s: Seconds = 0.0  # for them
     is_move: bool = False
     changes_node: bool = False
+    planned: tuple[str, ...] | None = None  # as `Replacement.services`
 
 
 @frozen_dataclass

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Literal, TypeVar
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -21,7 +21,15 @@ from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import writers
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import local_mounts, shared_mounts
-from nodeagent.shared.volumes.writers import Conflict, ContainerWriter, ServiceWriter, Writer
+from nodeagent.shared.volumes.writers import (
+    Conflict,
+    ContainerWriter,
+    Directories,
+    ServiceWriter,
+    Writer,
+)
+
+T = TypeVar("T")
 
 #: What is known about a volume's live copy, and what `VolumeFacts.homes` then are.
 VolumeStatus = Literal[
@@ -110,7 +118,7 @@ def sharing_data(locations: Locations, services: Iterable[SwarmService]) -> list
 
     def places(mounts: Iterable[Mount]) -> set[str]:
         named = [mount for mount in mounts if mount.source]
-        return {place for each in named for place in (each.data_name, judge.directory_of(each))}
+        return {place for each in named for place in (each.data_name, *judge.names_of(each))}
 
     own = places(mount for service in services for mount in service.template.mounts)
     return [
@@ -146,6 +154,11 @@ def _is_absent(locations: Locations, volume: str, labelled: Sequence[SwarmNode])
     return not is_in_use and not locations.nodes_with_copy(volume)
 
 
+def _gathered(by_directory: Mapping[str, Sequence[T]], directories: Iterable[str]) -> list[T]:
+    found = [each for directory in directories for each in by_directory.get(directory, ())]
+    return list({id(each): each for each in found}.values())
+
+
 @frozen_dataclass
 class _Judge:
     """Indexes all writers once, by the directory that they write to."""
@@ -163,9 +176,9 @@ class _Judge:
     def facts_of(self, name: str) -> VolumeFacts:
         status, homes = find_live_copy(self.locations, name)
         mount = self._mounts.get(name, Mount({"Source": name}))
-        directory = self.directory_of(mount)
-        present = self._present_writers.get(directory, [])
-        planned = self._planned_writers.get(directory, [])
+        directories = self.names_of(mount)
+        present = _gathered(self._present_writers, directories)
+        planned = _gathered(self._planned_writers, directories)
         replaced, others = [], []
         for writer in present:
             service = writer.service.name if isinstance(writer, ServiceWriter) else ""
@@ -181,7 +194,7 @@ class _Judge:
             users=self.locations.users.get(name, []),
             writers=present,
             conflicts=writers.running_conflicts(present),
-            stopping=self._stopping_tasks.get(directory, []),
+            stopping=_gathered(self._stopping_tasks, directories),
             planned_writers=planned,
             added_conflicts=writers.added_conflicts(planned, replaced, others),
         )
@@ -212,9 +225,10 @@ class _Judge:
         for node in swarm.nodes:
             report = self.locations.report_of(node)
             for container in report.containers if report else ():
-                sources = container.sources
-                for directory in {writers.directory_of(s, {}, self._devices) for s in sources}:
-                    found.setdefault(directory, []).append(ContainerWriter(container, node))
+                mounts = [Mount({"Source": source}) for source in container.sources]
+                for directory in {self._directories_of(mount).on(node.id) for mount in mounts}:
+                    writer = ContainerWriter(container, node, Directories(directory))
+                    found.setdefault(directory, []).append(writer)
         return found
 
     @cached_property
@@ -227,20 +241,35 @@ class _Judge:
     ) -> dict[str, list[ServiceWriter]]:
         found: dict[str, list[ServiceWriter]] = {}
         for writer in writers.service_writers(services, swarm, self.locations.shared):
-            directory = self.directory_of(writer.mount)
-            if writers.is_data(directory):
-                found.setdefault(directory, []).append(writer)
+            placed = replace(writer, directories=self._directories_of(writer.mount))
+            for directory in filter(writers.is_data, placed.directories.names):
+                found.setdefault(directory, []).append(placed)
         return found
 
     @cached_property
     def _stopping_tasks(self) -> dict[str, list[SwarmTask]]:
         found: dict[str, list[SwarmTask]] = {}
         for task, mount in stopping_writes(self.locations.swarm):
-            found.setdefault(self.directory_of(mount), []).append(task)
+            found.setdefault(self._directories_of(mount).on(task.node_id), []).append(task)
         return {directory: found[directory] for directory in filter(writers.is_data, found)}
 
-    def directory_of(self, mount: Mount) -> str:
-        return writers.directory_of(mount.source, mount.driver_options, self._devices)
+    def names_of(self, mount: Mount) -> list[str]:
+        """Return all directories that a mount reaches on any node."""
+        return self._directories_of(mount).names
+
+    def _directories_of(self, mount: Mount) -> Directories:
+        spelled = writers.directory_of(mount.source, mount.driver_options, self._devices)
+        by_node = {**self._aliases.get(spelled, {}), **self._aliases.get(mount.data_name, {})}
+        return Directories(spelled, by_node)
+
+    @cached_property
+    def _aliases(self) -> dict[str, dict[str, str]]:
+        """What the nodes say that a source really is: by the source, and then by the node's id."""
+        found: dict[str, dict[str, str]] = {}
+        for node in self.locations.swarm.nodes:
+            for source, directory in self.locations.aliases_on(node.name).items():
+                found.setdefault(source, {})[node.id] = directory
+        return found
 
     @cached_property
     def _devices(self) -> dict[str, str]:

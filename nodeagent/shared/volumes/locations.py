@@ -11,6 +11,7 @@ effects.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -18,12 +19,13 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, data_name
 from nodeagent.shared.backups.backup_volumes import (
     is_pinned,
     is_source_of,
     named_volumes,
 )
+from nodeagent.shared.records.directory_records import DirectoryDisk
 from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
     LOCATION_PREFIX,
@@ -225,11 +227,29 @@ class Locations:
     @cached_property
     def history(self) -> LocationHistory:
         """The stored history. If there is none, a new one that ignores the restores that ended."""
+        stored = self._stored_history
+        if stored is None:
+            ended = [it.id for it in self.restores if it.state == "ended" and not it.forgets]
+            return LocationHistory({}, tuple(ended))
+        cleaned = {data_name(name): location for name, location in stored.volumes.items()}
+        return replace(stored, volumes=cleaned, per_node=tuple(map(data_name, stored.per_node)))
+
+    @cached_property
+    def _stored_history(self) -> LocationHistory | None:
         text = self.entries.get(self.keys.volume_locations, ABSENT).value
-        ended = tuple(
-            each.id for each in self.restores if each.state == "ended" and not each.forgets
-        )
-        return json_records.parse(LocationHistory, text) or LocationHistory({}, ended)
+        return json_records.parse(LocationHistory, text)
+
+    @cached_property
+    def spellings(self) -> dict[str, str]:
+        """The name of each path with extra slashes or dots, which 0.7.0 recorded as it was."""
+        stored = self._stored_history.volumes if self._stored_history else ()
+        mounted = [it for each in self.swarm.services for it in pins.spelled_sources(each)]
+        return {it: data_name(it) for it in (*stored, *mounted) if it != data_name(it)}
+
+    def nodes_by_spelling(self, path: str) -> list[SwarmNode]:
+        """Return the nodes that have the label of one of a path's `spellings`."""
+        spelled = [spelling for spelling, name in self.spellings.items() if name == path]
+        return [node for spelling in spelled for node in self.nodes_of(spelling)]
 
     @cached_property
     def restores(self) -> list[VolumeRestore]:
@@ -260,6 +280,19 @@ class Locations:
 
     def report_of(self, node: SwarmNode) -> LocalVolumes | None:
         return self._reports.get(node.name) if node.state == "ready" else None
+
+    def aliases_on(self, node: str) -> Mapping[str, str]:
+        """Return `NodePaths.aliases` as a node has last reported them, even if it is down."""
+        report = self._reports.get(node)
+        return report.aliases if report else {}
+
+    def directory_on(self, node: SwarmNode, source: str) -> str:
+        """Return the name under which all sources with the same files on a node are equal."""
+        return self.aliases_on(node.name).get(source, source)
+
+    def absent_disks(self, node: SwarmNode) -> Sequence[DirectoryDisk]:
+        report = self.report_of(node)
+        return report.absent_disks if report else ()
 
     def strays_of(self, volume: str) -> list[SwarmNode]:
         """Return the nodes on which a copy of this volume would be a stray."""

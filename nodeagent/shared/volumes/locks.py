@@ -34,6 +34,9 @@ TTL_S = 30  # the lock of a killed command lasts for this long, or up to twice a
 RENEW_INTERVAL_S = 8.0
 POLL_S = 2.0
 MAX_RELEASED_KEYS = 20  # of killed commands, that one transaction deletes
+#: Claimed like a volume by a command that starts a writer on a path. Only the nodes know whether
+#: two paths are one directory, and they are asked under the lock.
+ANY_NEW_PATH = "/"
 
 
 class LockStore(Protocol):
@@ -77,7 +80,9 @@ class Claim:
     def shared_with(self, other: Claim) -> list[str]:
         """Return the stacks and volumes that both claims contain, as they are printed."""
         stacks = [f"stack {name}" for name in self.stacks if name in other.stacks]
-        return stacks + [f"volume {name}" for name in self.volumes if name in other.volumes]
+        volumes = [name for name in self.volumes if name in other.volumes]
+        named = [f"volume {name}" for name in volumes if name != ANY_NEW_PATH]
+        return [*stacks, *named] or ["new bind mounts" for _ in volumes]
 
 
 @dataclass

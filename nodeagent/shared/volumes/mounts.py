@@ -7,7 +7,6 @@ select mounts by that answer.
 from __future__ import annotations
 
 import hashlib
-import posixpath
 import re
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import PurePosixPath
@@ -17,7 +16,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
 
 MountClass = Literal[
     "data",  # it exists on one node, and must be kept
@@ -40,15 +39,20 @@ _INTERFACES = re.compile(
     r"|(/var)?/run(/(docker|containerd|dbus|lock|log|netns|systemd|udev|utmp|xtables)\b.*)?"
 )
 _CLEARED_AT_BOOT = re.compile(r"(/run|/var/run|/tmp|/dev/shm)/.+")
-# The system's files, and their parents. Monitoring and log collectors often mount them without
-# `:ro`. A program's own directory below /etc or /usr/local, such as /etc/letsencrypt, is data.
+# Monitoring and log collectors often mount the system's files without `:ro`. Any path that is not
+# listed is data, such as /etc/letsencrypt or /usr/src/app/data, so a gap here loses nothing.
 _SYSTEM_FILES = re.compile(
-    r"/(etc|opt|var|var/lib|var/log|usr/local)"
-    r"|/(bin|boot|lib|lib64|sbin|opt/nodeagent|var/log/journal"
-    r"|usr(?!/local/)|usr/local/(bin|lib|sbin|share)"
-    r"|var/lib/(apt|containerd|dbus|docker|dpkg|nodeagent|systemd)"
-    r"|etc/(ca-certificates|docker|group|hostname|hosts|machine-id|nodeagent|os-release|passwd|pki"
-    r"|resolv\.conf|shadow|ssh|ssl|systemd))(/.*)?"
+    # These also contain the directories of applications.
+    r"/(etc(/docker|/ssl|/ssl/private)?|lib|opt|usr(/local)?(/lib|/share|/src)?"
+    r"|var(/lib|/lib/docker|/lib/docker/volumes|/log)?)"
+    # These contain only the system's files.
+    r"|/(boot|opt/nodeagent|var/log/journal|(usr/|usr/local/)?(bin|include|lib64|libexec|sbin)"
+    r"|(usr/)?lib/(firmware|locale|modules|os-release|ssl|systemd|udev|\w+-linux-gnu)"
+    r"|usr/(local/)?share/(ca-certificates|fonts|locale|zoneinfo)|usr/src/(kernels|linux[^/]*)"
+    r"|var/lib/(apt|containerd|dbus|dpkg|nodeagent|systemd)"
+    r"|var/lib/docker/(buildkit|containers|image|network|overlay2|plugins|rootfs|swarm)"
+    r"|etc/(ca-certificates|docker/(certs\.d|daemon\.json)|group|hostname|hosts|machine-id"
+    r"|nodeagent|os-release|passwd|pki|resolv\.conf|shadow|ssh|ssl/certs|systemd))(/.*)?"
 )
 _LOGS = re.compile(r"/var/log/.+")
 # In a container, these are for files that a program can recreate (Filesystem Hierarchy Standard).
@@ -74,7 +78,7 @@ class SharedStorage:
         """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
         paths = []
         for mount in parse_mount_table(mount_table):
-            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
+            if is_shared_file_system(mount.file_system) and mount.mount_point != "/":
                 paths.append(mount.mount_point)
         names = []
         for volume in volumes:
@@ -112,8 +116,10 @@ def classify_source(mount: Mount, shared: SharedStorage = NOTHING_SHARED) -> Mou
     """Return what a mount is for a service that writes to it, if no label says otherwise."""
     if mount.kind == "bind":
         found = classify_path(mount.source, shared.paths)
-        # With shared propagation, the service mounts a file system there for the whole machine.
-        return "machine" if found != "shared" and mount.propagation.endswith("shared") else found
+        # With shared propagation, the service may have mounted that storage for the whole machine.
+        inside = [each for each in shared.paths if each.startswith(f"{mount.data_name}/")]
+        is_mounter = found == "data" and inside and mount.propagation.endswith("shared")
+        return "shared" if is_mounter else found
     if mount.kind != "volume":
         return "shared" if mount.kind == "cluster" else "disposable"
     found = _classify_volume(mount.driver, mount.driver_options, shared.paths)
@@ -178,6 +184,10 @@ def is_cleared_at_boot(path: str) -> bool:
     return _CLEARED_AT_BOOT.fullmatch(_normalized(path)) is not None
 
 
+def is_shared_file_system(file_system: str) -> bool:
+    return _SHARED_FILE_SYSTEM.fullmatch(file_system) is not None
+
+
 def is_log(path: str) -> bool:
     return _LOGS.fullmatch(_normalized(path)) is not None
 
@@ -227,13 +237,13 @@ def _classify_volume(
         # A volume is meant to be kept, even if its directory is among the system's files.
         return "data" if found != "shared" and _can_be_kept(device) else found
     file_system = options.get("type", "")
-    if _SHARED_FILE_SYSTEM.fullmatch(file_system):
+    if is_shared_file_system(file_system):
         return "shared"
     return "disposable" if file_system == "tmpfs" else "data"
 
 
 def _normalized(path: str) -> str:
-    return posixpath.normpath(f"/{path.lstrip('/')}")
+    return data_name(f"/{path}") or "/"
 
 
 def _is_true(labels: Mapping[str, str], name: str) -> bool:

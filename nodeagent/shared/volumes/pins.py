@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, parse_constraints
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, data_name
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.backup_volumes import named_volumes, single_volumes
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX, location_constraint
@@ -28,7 +28,14 @@ def missing(wanted: Iterable[str], constraints: Iterable[str]) -> list[str]:
 
 
 def has_pin(service: SwarmService, volume: str) -> bool:
-    return is_among(location_constraint(volume), service.template.constraints)
+    names = [volume, *(each for each in spelled_sources(service) if data_name(each) == volume)]
+    return any(is_among(location_constraint(it), service.template.constraints) for it in names)
+
+
+def spelled_sources(service: SwarmService) -> list[str]:
+    """Return the paths with extra slashes or dots, of which 0.7.0 made labels as they were."""
+    spelled = [(mount.source.rstrip("/"), mount.data_name) for mount in service.template.mounts]
+    return [source for source, name in spelled if source != name]
 
 
 def lacks_limit(service: SwarmService) -> bool:
@@ -58,7 +65,8 @@ def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode])
 
 def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint]:
     """Return the owner's constraints that a node would not meet even if it had the volumes."""
-    ours = {holds.constraint(service.name), *map(location_constraint, named_volumes(service))}
+    names = (*named_volumes(service), *spelled_sources(service))
+    ours = {holds.constraint(service.name), *map(location_constraint, names)}
     return [
         each
         for each in parse_constraints(service.template)

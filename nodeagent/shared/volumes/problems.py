@@ -11,7 +11,17 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import jobs
-from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts, stops
+from nodeagent.shared.fixes import (
+    A_SERVER,
+    LAPTOP,
+    Fixes,
+    loses_data,
+    node_place,
+    restarts,
+    safe,
+    stops,
+)
+from nodeagent.shared.records.directory_records import DirectoryDisk
 from nodeagent.shared.records.volume_records import (
     location_constraint,
     location_label,
@@ -30,17 +40,19 @@ from nodeagent.shared.volumes.writers import (
 
 ProblemKind = Literal[
     "two-writers",
+    "no-disk",  # the disk of a directory is not mounted
     "deleted",  # the volume itself
     "lost",  # its node
     "wrong-copy",
     "down",
     "ambiguous",
     "unused-lost",  # like `lost`, but no service needs it
+    "unused-no-disk",  # likewise
     "stray",
     "split",  # see splits.py
 ]
 #: The kinds that stop the heartbeat, the most urgent first.
-FAULTS: tuple[ProblemKind, ...] = ("two-writers", "deleted", "lost", "wrong-copy")
+FAULTS: tuple[ProblemKind, ...] = ("two-writers", "no-disk", "deleted", "lost", "wrong-copy")
 
 
 @frozen_dataclass
@@ -61,7 +73,7 @@ class DataProblem:
 
     @property
     def concerns_tasks(self) -> bool:
-        return self.kind not in ("stray", "unused-lost", "split")
+        return self.kind not in ("stray", "unused-lost", "unused-no-disk", "split")
 
     @property
     def is_loss(self) -> bool:
@@ -75,6 +87,9 @@ def find_problems(locations: Locations, directory: str) -> list[DataProblem]:
     """
     facts = judge_volumes(locations)
     found = two_writers(locations, facts.values(), directory)
+    for node in sorted(locations.swarm.nodes, key=lambda each: each.name):
+        for disk in locations.absent_disks(node):
+            found += _without_disk(locations, node, disk, directory)
     for service in sorted(locations.swarm.services, key=lambda each: each.name):
         own = [facts[volume] for volume in locations.volumes_of(service)]
         if own and all(each.status != "restoring" for each in own):
@@ -164,6 +179,53 @@ def stop_commands(writer: Writer) -> list[str]:
     else:
         commands = [["service", "rm", writer.service.name]]
     return [shell_command("docker", *words) for words in commands]
+
+
+# -- Absent disks
+
+
+def _without_disk(
+    locations: Locations, node: SwarmNode, disk: DirectoryDisk, directory: str
+) -> Iterator[DataProblem]:
+    """Yield a fault for each service that needs the disk on this node, or else a warning."""
+    live = [name for name in disk.sources if node in (locations.nodes_of(name) or [node])]
+    needed: dict[str, list[str]] = {}
+    for service in sorted(locations.swarm.services, key=lambda each: each.name):
+        own = [mount.data_name for mount in service.template.mounts if not mount.is_read_only]
+        if node.id in locations.allowed_ids(service) and set(own) & set(live):
+            needed[service.name] = [name for name in live if name in own]
+    for service_name, names in (needed or {"": live or list(disk.sources)}).items():
+        problem = _describe_absent_disk(disk, node, names, service_name)
+        if service_name and any(locations.location_of(name) for name in names):
+            restore = shell_command("nodeagent", "restore", directory, service_name)
+            problem = replace(problem, notes=(*problem.notes, f"then, for its backup: {restore}"))
+        yield problem
+
+
+def _describe_absent_disk(
+    disk: DirectoryDisk, node: SwarmNode, names: Sequence[str], service: str
+) -> DataProblem:
+    """`disk` is from a node's report, so it is used only as quoted text."""
+    subject = f"service {service} cannot use" if service else "no service can use"
+    message = one_line(f"{subject} {_names(names)} on {node.name}: {disk.problem}")
+    fix: Fixes = ()
+    if mount := mount_command(disk):
+        fix = (safe(mount, place=node_place(node.name), comment="once it is attached"),)
+    forget = shell_command("rm", str(disk.file))
+    notes = [] if fix else [f"mount its disk at {shell_command(disk.mount_point)} again"]
+    notes.append(f"if that disk is lost or was replaced, run this on {node.name}: {forget}")
+    kind: ProblemKind = "no-disk" if service else "unused-no-disk"
+    return DataProblem(kind, service, tuple(names), message, fix, tuple(notes))
+
+
+def mount_command(disk: DirectoryDisk) -> str:
+    """Return "" if it is not known how to mount a disk. Its mount point may have been renamed."""
+    if disk.is_replaced or not (disk.is_in_fstab or disk.uuid):
+        return ""
+    source = [] if disk.is_in_fstab else [f"UUID={disk.uuid}"]
+    return shell_command(
+        "mount", "-o", "X-mount.mkdir", *source, f"/{disk.mount_point.lstrip('/')}"
+    )
 
 
 # -- Lost volumes

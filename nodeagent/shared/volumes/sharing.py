@@ -6,12 +6,11 @@ Swarm, each node has its own. This module has no side effects.
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Iterator, Sequence
 from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
 from nodeagent.shared.volumes.mounts import (
     NOTHING_SHARED,
     SharedStorage,
@@ -68,7 +67,7 @@ def node_places(service: SwarmService, shared: SharedStorage) -> Iterator[tuple[
         is_data = classify(service, mount, shared) == "data"
         if is_data or classify_source(mount, shared) in ("data", "disposable"):
             path = mount.source if mount.kind == "bind" else device_of(mount.driver_options)
-            yield (posixpath.normpath(path) if path else mount.source), mount
+            yield data_name(path or mount.source), mount
 
 
 def _enclosing(place: str) -> list[str]:

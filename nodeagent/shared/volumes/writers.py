@@ -6,14 +6,14 @@ not help, because neither container sees the other's processes. This module has 
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import field
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
-from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, data_name
 from nodeagent.shared.backups import holds
 from nodeagent.shared.records.volume_records import PlainContainer
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -39,6 +39,21 @@ _SAME_DEPLOYMENT_OF_COPIES_S = 3.0
 
 
 @frozen_dataclass
+class Directories:
+    """What one mount's source is on each node."""
+
+    as_spelled: str  # see `directory_of`
+    by_node: Mapping[str, str] = field(default_factory=dict)  # by the id, where it is another
+
+    @property
+    def names(self) -> list[str]:
+        return list(dict.fromkeys([self.as_spelled, *self.by_node.values()]))
+
+    def on(self, node_id: str) -> str:
+        return self.by_node.get(node_id, self.as_spelled)
+
+
+@frozen_dataclass
 class ServiceWriter:
     """A service that has tasks which write to a volume, or that wants such tasks."""
 
@@ -47,6 +62,7 @@ class ServiceWriter:
     tasks: tuple[SwarmTask, ...]  # that have a node, and are running or about to
     allowed_ids: frozenset[str]  # the nodes that meet its constraints
     is_on_shared_storage: bool
+    directories: Directories = Directories("")
 
     def __str__(self) -> str:
         return one_line(f"service {self.service.name}")
@@ -67,6 +83,7 @@ class ContainerWriter:
 
     container: PlainContainer
     node: SwarmNode
+    directories: Directories
 
     def __str__(self) -> str:
         return one_line(f"container {self.container.name}")
@@ -93,12 +110,12 @@ class Conflict:
 
 
 def directory_of(source: str, options: Mapping[str, str], devices: Mapping[str, str]) -> str:
-    """Return the name under which mounts of the same data are equal: a path, or a volume's name.
+    """Return a mount's path or its volume's name, as far as that is known without its node.
 
     `devices` are those of the existing volumes, which keep their options whatever a spec says.
     """
     path = devices.get(source) or device_of(options) or source
-    return posixpath.normpath(path) if path.startswith("/") else path
+    return data_name(path) or path
 
 
 def is_data(directory: str) -> bool:
@@ -161,7 +178,7 @@ def running_conflicts(writers: Sequence[Writer]) -> list[Conflict]:
             conflicts.append(Conflict(writer, writer, crowded))
         earlier: list[Writer] = [*services[:position], *containers]
         for other in earlier:
-            node_ids = _meeting_nodes(writer, writer.running_ids, other.running_ids)
+            node_ids = _meeting_nodes(writer, writer.running_ids, other, other.running_ids)
             if node_ids and not _may_share(writer, other) and not _are_of_one_file(writer, other):
                 conflicts.append(Conflict(writer, other, node_ids))
     return conflicts
@@ -178,9 +195,9 @@ def added_conflicts(
     for writer in planned:
         present = [each for each in replaced if each.service.name == writer.service.name]
         for other in others:
-            node_ids = _meeting_nodes(writer, writer.allowed_ids, other.node_ids)
+            node_ids = _meeting_nodes(writer, writer.allowed_ids, other, other.node_ids)
             is_present = any(
-                _meeting_nodes(each, each.allowed_ids | each.running_ids, other.node_ids)
+                _meeting_nodes(each, each.allowed_ids | each.running_ids, other, other.node_ids)
                 for each in present
             )
             if node_ids and not is_present and not _may_share(writer, other):
@@ -189,12 +206,12 @@ def added_conflicts(
 
 
 def _meeting_nodes(
-    writer: ServiceWriter, own_ids: frozenset[str], other_ids: frozenset[str]
+    writer: ServiceWriter, own_ids: frozenset[str], other: Writer, other_ids: frozenset[str]
 ) -> frozenset[str]:
     """Return the other writer's nodes that have the same data as one of this writer's nodes."""
-    if writer.is_on_shared_storage and own_ids:
-        return other_ids
-    return own_ids & other_ids
+    common = other_ids if writer.is_on_shared_storage and own_ids else own_ids & other_ids
+    same = [id_ for id_ in common if writer.directories.on(id_) == other.directories.on(id_)]
+    return frozenset(id_ for id_ in same if is_data(writer.directories.on(id_)))
 
 
 def _nodes_with_two_tasks(writer: ServiceWriter) -> frozenset[str]:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import locations
+from nodeagent.agent.features.volume_backups import bind_mounts, locations
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.core.json_records import from_json
@@ -89,6 +89,7 @@ def test_a_server_marks_only_a_fault_in_its_own_status(
     monkeypatch.setattr(locations, "find_problems", lambda *_: [problem])
     monkeypatch.setattr(locations._Recorder, "changes", lambda _self: ())
     monkeypatch.setattr(locations, "_ask_for_identities", lambda *_: ())
+    monkeypatch.setattr(bind_mounts, "tell_nodes", lambda *_: ())
     plan = locations._plan_records(make_spec(), Mock(), Mock())
     assert (plan.code, problem.message in plan.notice) == (code, True)
 

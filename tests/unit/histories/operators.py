@@ -373,7 +373,9 @@ class _Target:
         entries = dict(known.entries)
         for node in nodes:
             state = locations.LocationsState(node.name, ABSENT)
-            report = locations._with_own_volumes(state, self.cluster.hosts[node.name]).report
+            report = locations._with_own_volumes(
+                state, self.cluster.hosts[node.name], KEYS, {}
+            ).report
             entries[KEYS.local_volumes(node.name)] = Entry(json_records.dump(report), 0)
         return replace(known, entries=entries), {}
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import FileStatus
+from nodeagent.machine.model import FileStatus, ResolvedPath
 
 
 def _is_within(path: Path, directory: Path) -> bool:
@@ -143,6 +143,16 @@ class FakeFiles:
 
     def status(self, path: Path) -> FileStatus | None:
         return None
+
+    def resolve(self, path: Path) -> ResolvedPath | None:
+        return ResolvedPath(str(self._follow_links(path)), self.exists(path))
+
+    def watch_mounts(self, on_change: Callable[[], None], stop: object) -> None:
+        pass
+
+    def remove_if_empty(self, path: Path) -> None:
+        if not self.names(path):
+            self.directories.discard(path)
 
     def compile(self, directory: Path) -> None:
         pass

@@ -683,7 +683,7 @@ def _chooser(
     opened = repositories.open_storage(spec, host)
     names = {name for restore in restores for name in restore.names}
     stored = replace(opened.read_cluster(), problems=())
-    stored = opened.read_volumes(stored, records.repository_names, names.__contains__)
+    stored = opened.read_volumes(stored, records.repository_names, names)
     name = backup_names.file_name(spec.cluster, restored.taken_at, restored.sha256)
     return Chooser(
         stored,

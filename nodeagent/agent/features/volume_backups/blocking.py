@@ -26,11 +26,15 @@ from nodeagent.machine.swarm.services import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.shared.records.volume_records import AwaitedVolume
+from nodeagent.shared.volumes.node_paths import (
+    AWAITED_SUFFIX,
+    SET_ASIDE_SUFFIX,
+    NodePaths,
+    unblocked,
+)
 
 log = logging.getLogger(__name__)
 
-TARGET_SUFFIX = ".awaits-a-restore"  # of the link's target, which does not exist
-SET_ASIDE_SUFFIX = ".has-moved"  # the same, if a restore or a move has set the data aside
 EMPTY_SUFFIX = ".empty-before-restore"  # of the empty directory that was moved aside
 LOCK_TIMEOUT_S = 600.0
 
@@ -72,7 +76,10 @@ def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
     if existing is not None and (existing.is_device or existing.driver != "local"):
         return Blocked()
     place = place_of(existing.path if existing else Path("/", *volume.path))
-    if is_set_aside(place) or users(volume.source, engine.containers()):
+    node = NodePaths.read(host.files, engine.volumes_by_name())
+    if is_set_aside(place) or users(volume.source, engine.containers(), node):
+        return Blocked()
+    if node.unmounted_above(str(place)):  # a link there would keep the disk from being mounted
         return Blocked()
     try:
         block_if_empty(host, place)
@@ -124,15 +131,12 @@ def block_if_empty(host: Host, place: Path) -> None:
 
 def block_volume(host: Host, place: Path) -> None:
     """Create the dangling link in a volume's place."""
-    host.files.link(place, Path(f"{place.name}{TARGET_SUFFIX}"))
+    host.files.link(place, Path(f"{place.name}{AWAITED_SUFFIX}"))
 
 
 def place_of(path: Path) -> Path:
     """Return the place of a volume or a bind mount, even if it is blocked."""
-    parts = directories.resolve(path).parts  # a bind mount around it may be blocked too
-    return Path(
-        *(each.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX) for each in parts)
-    )
+    return Path(unblocked(str(directories.resolve(path))))
 
 
 def enclosing(places: Mapping[str, Path]) -> dict[str, str]:
@@ -146,7 +150,7 @@ def enclosing(places: Mapping[str, Path]) -> dict[str, str]:
 
 
 def is_blocked(place: Path) -> bool:
-    return directories.resolve(place).name.endswith((TARGET_SUFFIX, SET_ASIDE_SUFFIX))
+    return directories.resolve(place).name.endswith((AWAITED_SUFFIX, SET_ASIDE_SUFFIX))
 
 
 def is_set_aside(place: Path) -> bool:

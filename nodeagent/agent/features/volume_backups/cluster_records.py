@@ -24,6 +24,7 @@ from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
     FORMAT,
     Credentials,
+    LocalVolumes,
     NodeVolumes,
     RepositoryMaintenance,
     RepositoryRecord,
@@ -174,6 +175,10 @@ class ClusterRecords:
     def shared_storage(self, node: str) -> SharedStorage:
         text = self.value(self.keys.shared_storage(node))
         return json_records.parse(SharedStorage, text) or NOTHING_SHARED
+
+    def aliases_on(self, node: str) -> Mapping[str, str]:
+        report = json_records.parse(LocalVolumes, self.value(self.keys.local_volumes(node)))
+        return report.aliases if report else {}
 
     def is_live(self, repository: str) -> bool:
         return any(node.repository == repository for node in self.nodes.values())

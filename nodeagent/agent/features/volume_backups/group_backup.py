@@ -173,14 +173,15 @@ class Copier:
         if not self.max_pause_s:
             raise NoConsistentCopy("backups.volumes.max_pause is never")
         top = swarm_mode.data_root(self.host) / COPIES_DIRECTORY
-        targets = {name: top / str(number) for number, name in enumerate(sources)}
+        distinct = {str(path): path for path in sources.values()}  # one may have two names
+        targets = {key: top / str(number) for number, key in enumerate(distinct)}
         try:
             self.host.files.make_private_directory(top)
-            since = self._copy_while_running(sources, targets, top)
-            paused_s = self._copy_changes(sources, targets, since, writer_ids)
+            since = self._copy_while_running(distinct, targets, top)
+            paused_s = self._copy_changes(distinct, targets, since, writer_ids)
         except HostError as error:
             raise NoConsistentCopy(f"nodeagent {error}") from error
-        return Copy({name: targets[name] / sources[name].name for name in sources}, paused_s)
+        return Copy({name: targets[str(it)] / it.name for name, it in sources.items()}, paused_s)
 
     def _copy_while_running(
         self, sources: Mapping[str, Path], targets: Mapping[str, Path], top: Path

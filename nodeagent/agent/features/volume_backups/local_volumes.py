@@ -12,10 +12,10 @@ from nodeagent.shared.backups.backup_volumes import (
     DUMP_LABEL,
     backed_up_mounts,
     backup_labels,
-    is_inside,
 )
 from nodeagent.shared.records.volume_records import AnonymousVolume, VolumeState
 from nodeagent.shared.volumes.mounts import SharedStorage, classify_path
+from nodeagent.shared.volumes.node_paths import AS_TEXT, NodePaths, is_within
 
 Labels = Mapping[str, Mapping[str, str]]  # by the service's name
 
@@ -46,11 +46,14 @@ def select(
     now: float,
     strays: Collection[str] = (),
     without_container: Mapping[str, Sequence[str]] | None = None,
+    node: NodePaths = AS_TEXT,
+    on_absent_disks: Collection[str] = (),
 ) -> tuple[VolumeState, ...]:
     """Return the known volumes, together with any new ones that the tasks' containers mount.
 
     A volume that no longer has a container, as after `docker service scale`, is still backed up. A
-    stray copy is backed up only while a container uses it. `without_container` is as in `Grant`.
+    stray copy is backed up only while a container uses it, and a directory until it is deleted.
+    `without_container` is as in `Grant`.
     """
     mounted: set[str] = set()
     services_by_name: dict[str, set[str]] = {}
@@ -64,15 +67,17 @@ def select(
     for name, retired in (without_container or {}).items():
         if (is_bind(name) or name in volumes) and (retired or name not in states):
             services_by_name.setdefault(name, set()).update(retired)
+    in_use = {node.directory(name) for name in services_by_name}  # perhaps by another path
     for name, state in states.items():
-        is_gone = not is_bind(name) and name not in volumes
-        if is_gone or name in mounted:
+        is_gone = node.is_deleted(name) if is_bind(name) else name not in volumes
+        is_gone = is_gone and name not in on_absent_disks
+        if is_gone or name in mounted or (is_bind(name) and node.directory(name) in in_use):
             states[name] = replace(state, is_active=False)
     for name, services in services_by_name.items():
         state = states.get(name) or VolumeState(name, (), now)
         states[name] = replace(state, services=tuple(sorted(services)), is_active=True)
     for name, state in states.items():
-        is_unused_stray = name in strays and not users(name, containers)
+        is_unused_stray = name in strays and not users(name, containers, node)
         is_active = state.is_active and not is_unused_stray
         states[name] = replace(state, is_active=is_active, is_stray=name in strays)
     kept = [state for state in states.values() if state.is_active or state.taken_at]
@@ -96,20 +101,25 @@ def is_bind(name: str) -> bool:
     return name.startswith("/")
 
 
-def users(name: str, containers: Iterable[ListedContainer]) -> list[ListedContainer]:
+def users(
+    name: str, containers: Iterable[ListedContainer], node: NodePaths
+) -> list[ListedContainer]:
     """Return the containers that currently mount a volume, or a part of it."""
+    directory = node.directory(name)
     return [
         container
         for container in containers
         if container.state in ("running", "paused")
-        and any(PurePosixPath(mount.source).is_relative_to(name) for mount in container.mounts)
+        and any(is_within(node.directory(mount.source), directory) for mount in container.mounts)
     ]
 
 
-def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[VolumeGroup]:
+def groups(
+    names: Iterable[str], containers: Sequence[ListedContainer], node: NodePaths = AS_TEXT
+) -> list[VolumeGroup]:
     found: list[VolumeGroup] = []
     for name in names:
-        writers = [each for each in containers if _writes_to(each, name)]
+        writers = [each for each in containers if _writes_to(each, name, node)]
         group = VolumeGroup((name,), tuple(writers))
         for other in [each for each in found if any(map(each.writers.__contains__, writers))]:
             found.remove(other)
@@ -119,12 +129,13 @@ def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[
     return found
 
 
-def _writes_to(container: ListedContainer, name: str) -> bool:
+def _writes_to(container: ListedContainer, name: str, node: NodePaths) -> bool:
     """Whether a container may write to a volume. One that the owner has paused must stay paused."""
-    sources = [mount.source for mount in container.mounts if mount.is_writable]
+    own = node.directory(name)
+    written = [node.directory(it.source) for it in container.mounts if it.is_writable and it.source]
     # Monitoring mounts directories such as /, and does not write to everything below them.
-    outer = [each for each in sources if is_inside(name, each) and classify_path(each) == "data"]
-    is_writer = bool(outer) or any(PurePosixPath(each).is_relative_to(name) for each in sources)
+    outer = [each for each in written if is_within(own, each) and classify_path(each) == "data"]
+    is_writer = bool(outer) or any(is_within(each, own) for each in written)
     return container.state == "running" and is_writer
 
 

@@ -14,10 +14,10 @@ from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
-from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.changes import Change, StartTransientUnit
 from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.features.volume_backups import identity, schedule
+from nodeagent.agent.features.volume_backups import bind_mounts, identity, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
 from nodeagent.core import json_records
@@ -25,14 +25,16 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.docker.image_names import repository_of
-from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
+from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import Volume
 from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.shared.backups import backup_volumes, restore_advice
+from nodeagent.shared.records.directory_records import DISK_ABSENT
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
+    LOCATION_PREFIX,
     LocalVolumes,
     Location,
     LocationHistory,
@@ -48,7 +50,7 @@ from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from nodeagent.spec.spec import NodeSpec
 
 SUMMARY = "this node has reported its volumes"
-IDENTIFY_POLL_S = 1.0
+JOB_POLL_S = 1.0
 
 
 @frozen_dataclass
@@ -58,16 +60,18 @@ class LocationsState:
     node: str
     published: Entry
     report: LocalVolumes | None = None  # None: the Engine does not answer
-    identify_job: Unit | None = None  # only while a volume needs an identity
+    record_changes: Sequence[Change] = ()  # of this node's own files
+    due_jobs: Sequence[StartTransientUnit] = ()
+    is_job_running: bool = False
     cluster: tuple[MembersState, Locations] | None = None
 
 
 def observe(spec: NodeSpec, host: Host) -> LocationsState:
     node, keys = host.network.hostname(), KvKeys(spec.key_prefix)
-    published = host.consul.get(keys.node_prefix(node)).get(keys.local_volumes(node), ABSENT)
-    state = LocationsState(node, published)
+    own_entries = host.consul.get(keys.node_prefix(node))
+    state = LocationsState(node, own_entries.get(keys.local_volumes(node), ABSENT))
     with contextlib.suppress(HostError):  # a volume plugin may hang
-        state = _with_own_volumes(state, host)
+        state = _with_own_volumes(state, host, keys, own_entries)
     cluster = observe_on_drain_server(spec, host)
     if cluster is None:
         return state
@@ -82,7 +86,9 @@ def read_locations(spec: NodeSpec, host: Host, entries: Entries) -> Locations:
     return Locations(swarm, KvKeys(spec.key_prefix), entries)
 
 
-def _with_own_volumes(state: LocationsState, host: Host) -> LocationsState:
+def _with_own_volumes(
+    state: LocationsState, host: Host, keys: KvKeys, own_entries: Entries
+) -> LocationsState:
     files = host.files
     volumes = [Volume(entry) for entry in host.engine.volumes()]
     containers = host.engine.listed_containers()
@@ -94,27 +100,40 @@ def _with_own_volumes(state: LocationsState, host: Host) -> LocationsState:
     report = node_report.build_report(volumes, containers, blocked, created, restored)
     by_name = {each.name: each for each in volumes}
     report = replace(report, anonymous=anonymous.find_written(containers, by_name, has_new_file))
-    if not identity.unidentified(files, volumes, containers):
-        return replace(state, report=report)
-    return replace(state, report=report, identify_job=host.systemd.unit(identity.JOB.unit))
+    directories = bind_mounts.observe(host, keys, own_entries, by_name, containers)
+    jobs = [*directories.jobs]
+    jobs += [identity.JOB] if identity.unidentified(files, volumes, containers) else []
+    units = [(job, host.systemd.unit(job.unit)) for job in jobs]
+    return replace(
+        state,
+        report=directories.added_to(report),
+        record_changes=directories.record_changes,
+        due_jobs=[job for job, unit in units if unit.active == "inactive"],
+        is_job_running=any(unit.is_active for _, unit in units),
+    )
 
 
 def diff(spec: NodeSpec, state: LocationsState) -> Plan:
-    keys, job = KvKeys(spec.key_prefix), state.identify_job
+    keys = KvKeys(spec.key_prefix)
+    if bind_mounts.GUARD_JOB in state.due_jobs:  # a task may be about to start
+        return change(bind_mounts.GUARD_JOB, code="report-due")
     if state.report is not None:
         text = json_records.dump(state.report)
         if text != state.published.value:
             key, reason = keys.local_volumes(state.node), "report which volumes this node has"
             return change(UpdateRecord(key, text, state.published.index, reason), code="report-due")
-    if job is not None and job.active == "inactive":
-        return change(identity.JOB, code="report-due")
+    if state.record_changes or state.due_jobs:
+        return change(*state.record_changes, *state.due_jobs, code="report-due")
     plan = done(SUMMARY) if state.cluster is None else _plan_records(spec, *state.cluster)
-    if job is not None and job.is_active and not plan.changes:
-        return replace(plan, is_pending=True, poll_s=IDENTIFY_POLL_S)
+    if state.is_job_running and not plan.changes:
+        return replace(plan, is_pending=True, poll_s=JOB_POLL_S)
     return plan
 
 
 def _plan_records(spec: NodeSpec, cluster: MembersState, locations: Locations) -> Plan:
+    # This comes first: a node must learn that a hold ends before the label lets a task start.
+    if changes := list(bind_mounts.tell_nodes(locations)):
+        return change(*changes)
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
     if changes := list(_ask_for_identities(cluster, locations)):
@@ -163,7 +182,7 @@ class _Recorder:
             wanted = {volume: self._wanted_nodes(volume) for volume in locations.volumes}
         else:
             wanted = self._nodes_after(restore)
-        if changes := list(self._label_changes(wanted)):
+        if changes := list(self._label_changes(self._with_spellings(wanted))):
             yield from changes
             return
         volumes = {volume: self._remembered(volume) for volume in locations.volumes}
@@ -192,6 +211,8 @@ class _Recorder:
             return [entry] if entry and entry.state == "ready" else nodes
         if locations.is_being_restored(volume) or volume in self._locked_volumes:
             return nodes
+        if not nodes and (as_spelled := locations.nodes_by_spelling(volume)):
+            return as_spelled
         if not nodes:
             candidates = locations.candidates(volume)
             return candidates if len(candidates) == 1 and self._have_all_reported else []
@@ -218,12 +239,36 @@ class _Recorder:
 
     def _was_removed(self, volume: str, node: SwarmNode) -> bool:
         """Whether the owner has removed both the volume and its services."""
-        reported = self.locations.reported_volumes(node)
-        last = self.locations.location_of(volume)
-        if reported is None or volume in reported or not (last and last.was_reported):
+        report, last = self.locations.report_of(node), self.locations.location_of(volume)
+        if report is None:
             return False
-        services = {service.name: service for service in self.locations.swarm.services}
-        return not backup_volumes.users(services, [volume])
+        if volume.startswith("/"):
+            is_gone = volume in report.deleted or self._has_other_name(volume, node)
+            services = self.locations.swarm.services
+            is_gone = is_gone and not any(pins.has_pin(each, volume) for each in services)
+        else:
+            is_gone = volume not in report.names and bool(last and last.was_reported)
+        return is_gone and not backup_volumes.users(self.locations.swarm.by_name, [volume])
+
+    def _has_other_name(self, path: str, node: SwarmNode) -> bool:
+        """Whether services now mount a directory by another path, which has its own label."""
+        locations = self.locations
+        directory = locations.directory_on(node, path)
+        same = [it for it in locations.mounted_by if locations.directory_on(node, it) == directory]
+        return any(node in locations.nodes_of(name) for name in same)
+
+    def _with_spellings(
+        self, wanted: Mapping[str, Sequence[SwarmNode]]
+    ) -> dict[str, Sequence[SwarmNode]]:
+        """A label that 0.7.0 made of an unclean path follows its data while a service needs it."""
+        found = dict(wanted)
+        services = self.locations.swarm.services
+        constraints = [text for each in services for text in each.template.constraints]
+        for spelling, name in self.locations.spellings.items():
+            if name in wanted:
+                is_needed = pins.is_among(location_constraint(spelling), constraints)
+                found[spelling] = wanted[name] if is_needed else []
+        return found
 
     def _nodes_after(self, restore: VolumeRestore) -> dict[str, list[SwarmNode]]:
         """Return the nodes that should have each recorded volume's label after a restore."""
@@ -288,11 +333,29 @@ class _Recorder:
                 labels = {**dict.fromkeys(sorted(here), "true"), **node.labels}
                 reason = f"record that {node.name} has the live copy of a volume"
                 added.append(SetSwarmNode(node, node.availability, labels, reason))
+            elif (labels := self._with_disks(node)) != node.labels:
+                reason = f"record which directories of {node.name} lack their disk"
+                added.append(SetSwarmNode(node, node.availability, labels, reason))
             elif stale:
                 labels = {name: text for name, text in node.labels.items() if name not in stale}
                 reason = f"record that {node.name} no longer has the live copy of a volume"
                 removed.append(SetSwarmNode(node, node.availability, labels, reason))
         return iter(added or removed)
+
+    def _with_disks(self, node: SwarmNode) -> dict[str, str]:
+        """Return a node's labels, where no pin matches those of directories without their disk."""
+        labels, locations = dict(node.labels), self.locations
+        if locations.report_of(node) is None:
+            return labels
+        names = {source for disk in locations.absent_disks(node) for source in disk.sources}
+        names.update([spelling for spelling, it in locations.spellings.items() if it in names])
+        absent = set(map(location_label, names))
+        for label, value in node.labels.items():
+            if label in absent:
+                labels[label] = DISK_ABSENT
+            elif label.startswith(LOCATION_PREFIX) and value == DISK_ABSENT:
+                labels[label] = "true"
+        return labels
 
     def _remembered(self, volume: str) -> Location | None:
         """Return a volume's location for the history, with its machine's ids if that is running."""

@@ -18,6 +18,7 @@ from typing import Any
 
 from nodeagent.agent.features.volume_backups import blocking, identity, local_volumes
 from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
+from nodeagent.agent.features.volume_backups.ownership import Ownership
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import format_size, format_time
 from nodeagent.machine.protocols import Host
@@ -26,6 +27,7 @@ from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.listings import Volume
 from nodeagent.machine.volumes.restic import SPARSE_SINCE, UPDATE_SINCE, Restic
+from nodeagent.shared.records.directory_records import Replacement, Role
 from nodeagent.shared.records.volume_records import (
     Download,
     GrantedRestore,
@@ -34,14 +36,12 @@ from nodeagent.shared.records.volume_records import (
     WantedVolume,
 )
 from nodeagent.shared.reports.restore_list import consequence
+from nodeagent.shared.volumes.node_paths import NodePaths
 
 log = logging.getLogger(__name__)
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
 _BY_HAND = "restore it with restic itself"
-_UNMOUNT = (
-    f"mount that disk elsewhere and make this path a link to a directory on it, or {_BY_HAND}"
-)
 
 
 class DamagedBackup(HostError):
@@ -78,9 +78,13 @@ class NodeRestore:
             lines = [f"{name} is still there, and is newer than its backup" for name in places]
             self._record(state="done", message="\n".join(lines), downloads={})
             return
+        self.check_ownership(granted)
         if outdated and self.result.state != "downloaded":  # otherwise it answered a moment ago
             restic.try_reading()
         for volume, backup in outdated:
+            if not volume.former_name:
+                path = NodePaths(volumes=self.engine.volumes_by_name()).path_of(volume.name)
+                directories.make_parents(Path(path), backup.parents)
             self._download(volume.name, backup, restic, granted)
         for name, outer in inner.items():
             self._check_is_part(all_places[name], outer)
@@ -90,6 +94,11 @@ class NodeRestore:
             except HostError as error:  # the Swarm tries again, perhaps with a login that we lack
                 log.warning("%s", error)
         self._record(state="downloaded")
+
+    def check_ownership(self, granted: GrantedRestore) -> None:
+        names = tuple(volume.name for volume in granted.volumes if volume.backup)
+        role: Role = "target" if granted.relocates else "in place"
+        Ownership.read(self.host, self.engine, Replacement(names, role, granted.planned)).require()
 
     def _check_is_part(self, place: Path, outer: str) -> None:
         """Raise HostError unless a bind mount has arrived inside another, and not as a link."""
@@ -128,8 +137,6 @@ class NodeRestore:
             path = blocking.place_of(existing.path)
         else:
             raise HostError("restore", repr(name), "it is not a valid volume name")
-        if directories.is_mount_point(path):
-            raise HostError("restore", path, "it is a mount point", _UNMOUNT)
         return path
 
     def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:
@@ -193,8 +200,9 @@ class NodeRestore:
                 self._set_aside(places[name])
             for name in left:
                 directories.exchange(new[name], places[name])
+        node = NodePaths.read(self.host.files, self.engine.volumes_by_name())
         for name in places:  # a container keeps the directory that it has mounted
-            for container in local_volumes.users(name, self.engine.containers()):
+            for container in local_volumes.users(name, self.engine.containers(), node):
                 self.engine.restart(container)
         lines = [self._clean_up(places[name], downloads[name].line) for name in places]
         self.result = replace(self.result, message="\n".join(lines))

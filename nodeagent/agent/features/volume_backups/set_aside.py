@@ -13,22 +13,25 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.agent.features.volume_backups import blocking, local_volumes
+from nodeagent.agent.features.volume_backups.disks import Disks
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup, Stored, watch_writers
+from nodeagent.agent.features.volume_backups.ownership import Ownership
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.listings import ListedContainer
+from nodeagent.shared.records.directory_records import Replacement, Role
 from nodeagent.shared.records.volume_records import (
     BackupRole,
     GrantedSave,
     SaveResult,
     VolumeBackup,
 )
+from nodeagent.shared.volumes.node_paths import SET_ASIDE_SUFFIX, NodePaths
 
 POLL_S = 0.2
-_NOT_RENAMED = "keep the data in a directory below it, which can be renamed"
 STOP_DELAY_S = 5.0  # for the Swarm to begin stopping a task
 
 
@@ -47,7 +50,7 @@ class NodeSave:
     def copy(self) -> None:
         """Back up the volumes of a move while they are in use, to leave little for `save`."""
         places = self._find_places()
-        self._refuse_other_containers()
+        self._check_ownership()
         backup = self.prepare_backup(places, "precopy")
         since = watch_writers(self.host, places)
         stored = backup.store(places, "inconsistent")
@@ -65,6 +68,7 @@ class NodeSave:
             )
         places = {name: Path(place) for name, place in self.result.places.items()}
         with blocking.exchange_lock(self.host):
+            self._check_ownership()
             for place in places.values():
                 self._set_aside(place)
         sources = {name: self._find_aside(name) or self._asides(places[name])[0] for name in places}
@@ -93,18 +97,25 @@ class NodeSave:
     def _find_places(self) -> dict[str, Path]:
         """Return the volumes' directories. A restore skips those that are missing or empty."""
         volumes, places = self.engine.volumes_by_name(), {}
+        disks = Disks.read(self.host.files, NodePaths.read(self.host.files, volumes))
         for name in self.granted.names:
             volume = volumes.get(name)
             is_there = volume is not None or local_volumes.is_bind(name)
             place = blocking.place_of(volume.path if volume else Path("/", name))
-            if directories.is_mount_point(place) or (volume and volume.is_device):
-                raise HostError("set aside", name, "it is a device or a mount point", _NOT_RENAMED)
-            if is_there and directories.is_plain(place):
+            if volume and volume.is_device:
+                raise HostError("set aside", name, "it is a device")
+            if is_there and not disks.absent_for(name) and directories.is_plain(place):
                 if self.granted.is_move or not directories.is_empty(place):
                     places[name] = place
             elif self.granted.is_move:
                 raise HostError("find", name, "this node does not have it")
         return places
+
+    def _check_ownership(self) -> None:
+        granted = self.granted
+        role: Role = "source" if granted.changes_node else "in place"
+        replacement = Replacement(granted.names, role, granted.planned)
+        Ownership.read(self.host, self.engine, replacement).require()
 
     def _parts_of(self, sources: Mapping[str, Path]) -> dict[str, Path]:
         """Return the bind mounts that were set aside as a part of these, with their new paths."""
@@ -124,7 +135,7 @@ class NodeSave:
                 self.host.files.make_private_directory(aside.parent)
             except HostError:  # a full disk has no block for a directory, but a link needs none
                 aside = flat
-            self.host.files.link(aside, Path(place.name + blocking.SET_ASIDE_SUFFIX))
+            self.host.files.link(aside, Path(place.name + SET_ASIDE_SUFFIX))
             directories.exchange(aside, place)
 
     def _asides(self, place: Path) -> tuple[Path, Path]:
@@ -181,7 +192,8 @@ class NodeSave:
     def _containers(self) -> list[ListedContainer]:
         """Return the containers that mount one of the volumes."""
         containers = self.engine.containers()
-        users = (local_volumes.users(name, containers) for name in self.granted.names)
+        node = NodePaths.read(self.host.files, self.engine.volumes_by_name())
+        users = (local_volumes.users(name, containers, node) for name in self.granted.names)
         return list({each.id: each for found in users for each in found}.values())
 
     def _update(self, **values: Any) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.agent.features.volume_backups import blocking, identity, local_volumes, repositories
+from nodeagent.agent.features.volume_backups.disks import Disks
 from nodeagent.agent.features.volume_backups.group_backup import GroupBackup
 from nodeagent.agent.features.volume_backups.replace_volumes import DamagedBackup, NodeRestore
 from nodeagent.agent.features.volume_backups.schedule import (
@@ -54,6 +55,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeState,
 )
 from nodeagent.shared.volumes.anonymous import find_written
+from nodeagent.shared.volumes.node_paths import NodePaths, same_directory
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -120,6 +122,9 @@ class VolumeJob:
         containers, volumes = self._containers(), self.engine.volumes_by_name()
         labels = local_volumes.labels_by_service(containers, grant.labels)
         shared, now = own_shared_storage(self.host), self.host.clock.now()
+        node = NodePaths.read(self.host.files, volumes)
+        disks = Disks.read(self.host.files, node)
+        known = [each.name for each in self.report.volumes]
         states = local_volumes.select(
             self.report.volumes,
             containers,
@@ -129,6 +134,8 @@ class VolumeJob:
             now,
             grant.strays,
             grant.without_container,
+            node,
+            [name for disk in disks.absent(known) for name in disk.sources],
         )
         skipped = {each.name for each in states if _has_no_files(each.name, volumes)}
         states = tuple(replace(s, is_active=False) if s.name in skipped else s for s in states)
@@ -147,7 +154,7 @@ class VolumeJob:
             repositories.forget(restic, functools.partial(self._expired, restic, grant))
         earlier = storage.volume_backups(grant.repository, restic.snapshots()[0])
         has_stored_all = True
-        for group in local_volumes.groups(names, containers):
+        for group in local_volumes.groups(names, containers, node):
             try:
                 self._back_up_group(restic, group.names, volumes, labels, earlier)
             except HostError as error:
@@ -175,9 +182,11 @@ class VolumeJob:
         earlier: Sequence[VolumeBackup],
     ) -> None:
         """Back up one group. Containers are listed again, as earlier groups can take hours."""
+        node = NodePaths.read(self.host.files, volumes)
+        self._require_disks(names, node)
         writers = [
             writer
-            for part in local_volumes.groups(names, self._containers())
+            for part in local_volumes.groups(names, self._containers(), node)
             for writer in part.writers
         ]
         sources = {name: _directory(name, volumes) for name in names}
@@ -192,6 +201,11 @@ class VolumeJob:
             dump_commands = {}
         writer_ids = tuple(writer.id for writer in writers)
         stored = replace(backup, writer_ids=writer_ids, dump_commands=dump_commands).run()
+        try:
+            self._require_disks(names, NodePaths.read(self.host.files, volumes))
+        except HostError:  # it was unmounted meanwhile
+            restic.forget([each.snapshot_id for each in stored.results.values()])
+            raise
         for name, result in stored.results.items():
             self._update_volume(
                 name,
@@ -203,6 +217,11 @@ class VolumeJob:
                 dump_error=safe_line(stored.dump_error, repositories.MAX_ERROR_CHARACTERS),
             )
 
+    def _require_disks(self, names: Sequence[str], node: NodePaths) -> None:
+        for disk in Disks.read(self.host.files, node).absent(names):
+            for name in (each for each in names if each in disk.sources):
+                raise HostError("back up", name, disk.problem)
+
     def _group_backup(
         self,
         restic: Restic,
@@ -213,7 +232,10 @@ class VolumeJob:
         """Prepare the next backup of these directories, without any writers or dump commands."""
         states = {state.name: state for state in self.report.volumes}
         volumes, described = self.engine.volumes_by_name(), {}
+        node = NodePaths.read(self.host.files, volumes)
+        aliases = node.aliases({*sources, *filter(local_volumes.is_bind, states)})
         for name, path in sources.items():
+            is_users = local_volumes.is_bind(name) or (name in volumes and volumes[name].is_bind)
             created = identity.of_directory(self.host.files, volumes.get(name), path)
             state = states.get(name, VolumeState(name, (), 0))
             described[name] = VolumeBackup(
@@ -228,6 +250,8 @@ class VolumeJob:
                 is_restored=self.report.restored.get(name) == created,
                 services=state.services,
                 role=role or ("stray" if state.is_stray else ""),
+                aliases=tuple(sorted(same_directory(name, aliases) - {name})),
+                parents=directories.parents_of(Path(node.path_of(name))) if is_users else (),
             )
         # Only a consistent snapshot can be a parent. restic would skip a file that was changed
         # through mmap after an inconsistent snapshot.
@@ -278,6 +302,8 @@ class VolumeJob:
                 [granted] = [each for each in grant.restores if each.id == task.restore_id]
                 source = next(each.backup.repository for each in granted.volumes if each.backup)
                 restore.download(granted, self._restic(source, granted.password, grant))
+                if task.kind == "exchange":  # that download may have taken hours
+                    restore.check_ownership(granted)
             if task.kind == "exchange":
                 self._exchange(restore, grant)
         except HostError as error:

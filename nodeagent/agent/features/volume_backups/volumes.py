@@ -275,6 +275,8 @@ def _granted(
         is_precopy=restore.is_move and restore.state != "exchanging",
         is_move=restore.is_move,
         images=_images_to_pull(restore, records, swarm),
+        planned=restore.services,
+        relocates=restore.relocates,
     )
 
 
@@ -304,6 +306,7 @@ def _granted_save(restore: VolumeRestore, swarm: SwarmListing) -> GrantedSave:
         max(graces, default=0.0),
         restore.is_move,
         restore.changes_node,
+        planned=restore.services,
     )
     if restore.state == "copying":
         return replace(save, action="copy")

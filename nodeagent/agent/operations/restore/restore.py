@@ -25,6 +25,7 @@ from nodeagent.agent.operations.restore import (
     together,
     waiting,
 )
+from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
@@ -42,7 +43,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.services import SwarmService, data_name
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import (
     backup_names,
@@ -77,6 +78,9 @@ def read_all(spec: NodeSpec, host: Host, request: RestoreRequest) -> StoredBacku
     names = repositories_named(stored) | records.repository_names
     if not request.name:
         return opened.read_volumes(stored, names)
+    if request.name.startswith("/"):
+        stored = replace(stored, cluster=())
+        return opened.read_volumes(stored, names, [request.name], records.aliases_on)
     stored = opened.read_volumes(replace(stored, cluster=()), names)
     own = {request.name} | {
         each.name
@@ -264,7 +268,9 @@ class RestoreOperation:
         for move in filter(lambda each: each.changes_node, moves):  # its services still run
             placement.check_admitted(move, swarm)
         lines, restores = list(self._describe(planner, choices)), []
+        checks = DirectoryChecks(self.host, records, swarm, self.request.directory, self.request)
         for restore in chosen:
+            lines += [] if restore.keeps_existing else checks.run(restore)
             obstacle = self._why_not_saved(planner, restore)
             lines += _describe_saving(restore, obstacle)
             for name in restore.abandons:
@@ -475,7 +481,7 @@ class RestoreOperation:
 
     def _find_volume(self, swarm: SwarmListing) -> RestoreSubject:
         request = self.request
-        name = (request.new_name or request.name).rstrip("/")
+        name = data_name(request.new_name or request.name)
         users = backup_volumes.users(swarm.by_name, [name])
         if request.is_empty and not self.spec.backups.volumes.repository:
             return RestoreSubject(users, volumes=[name])
@@ -520,10 +526,10 @@ class RestoreOperation:
             if former is None:
                 raise RefusedError(self._why_not_found())
             sources = {
-                mount.target: mount.source for mount in backup_volumes.backed_up_mounts(former)
+                mount.target: mount.data_name for mount in backup_volumes.backed_up_mounts(former)
             }
             names = {
-                mount.source: sources[mount.target]
+                mount.data_name: sources[mount.target]
                 for mount in backup_volumes.backed_up_mounts(users[0])
                 if mount.target in sources
             }
@@ -584,7 +590,7 @@ class RestoreOperation:
         stored = replace(self._cluster_backups, problems=())
         names = repositories_named(stored) | records.repository_names
         names |= {source.partition(":")[0] for source in self.request.selection.sources}
-        return self._storage.read_volumes(stored, names, lambda name: not wanted or name in volumes)
+        return self._storage.read_volumes(stored, names, volumes, records.aliases_on)
 
     def _backups(self) -> Iterator[contents.Backup]:
         """Yield the cluster backups that can be decrypted, best first.

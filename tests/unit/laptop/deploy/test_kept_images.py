@@ -84,7 +84,7 @@ def test_the_flag_overrides_the_file_and_is_repeated_in_advice(monkeypatch, opti
     monkeypatch.setattr(deploy_command, "logins_for", lambda *_: {})
     words = ["deploy", "demo", "f", *options]
     stack = stack_of("shop", {"services": {"db": {"image": "db", "pull_policy": "missing"}}})
-    deploy_command._deploy(Mock(), stack, "", make_parser(words).parse_args(words))
+    deploy_command._deploy(Mock(), stack, "", make_parser(words).parse_args(words), Mock())
     request = deployment.call_args.args[0]
     assert (request.stack.services[0].pull_policy, request.command[1:]) == (policy, words)
 

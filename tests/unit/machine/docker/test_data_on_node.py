@@ -22,7 +22,7 @@ def test_each_source_without_files_has_the_disk_on_which_it_would_be(
     }
     monkeypatch.setattr(data_on_node, "ask_engine", answers.__getitem__)
     monkeypatch.setattr(data_on_node, "read_text", lambda _path: "")
-    listed = data_on_node.volumes_and_containers(["new", f"{tmp_path}/a/b", str(tmp_path)])
+    listed = data_on_node.volumes_and_containers(["new", f"{tmp_path}/a/b", str(tmp_path)], [])
     assert {source: disk["size_bytes"] for source, disk in listed["disks"].items()} == {
         "new": shutil.disk_usage("/dev/shm").total,
         f"{tmp_path}/a/b": shutil.disk_usage(tmp_path).total,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.machine import systemd
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import DiskMount
@@ -91,7 +92,7 @@ def test_a_link_leads_to_the_disk_that_it_needs(shown: dict[str, str], tmp_path:
 def test_a_mounted_disk_is_known_by_its_uuid(
     shown: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(systemd, "UDEV", tmp_path)
+    monkeypatch.setattr(paths, "UDEV_DATA", tmp_path)
     shown[str(tmp_path)] = FROM_FSTAB.format(disk="/dev/sdb", state="active", job="")
     assert [mount.disk for mount in mounts(tmp_path)] == ["/dev/sdb"]
 

@@ -154,7 +154,7 @@ def test_deploy_sees_the_same_data_of_a_stopped_task(tmp_path, monkeypatch, is_w
     }
     monkeypatch.setattr(data_on_node, "ask_engine", answers.__getitem__)
     monkeypatch.setattr(data_on_node, "read_text", lambda _path: "")
-    found = data_on_node.volumes_and_containers([])["anonymous"]
+    found = data_on_node.volumes_and_containers([], [])["anonymous"]
     assert [each["is_stopped"] for each in found] == [True] * is_written
 
 

@@ -11,10 +11,11 @@ import pytest
 
 from nodeagent.agent.features.volume_backups import replace_volumes, repositories, schedule
 from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.volumes import directories
+from nodeagent.machine.volumes import directories, machine_uses
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.restic import Restic
 from nodeagent.shared.backups import storage
@@ -55,6 +56,8 @@ class Node:
         monkeypatch.setattr(storage, "repository_below", lambda *_: self.restic)
         monkeypatch.setattr(directories, "flush", lambda _path: None)
         monkeypatch.setattr(replace_volumes, "MIN_FREE_BYTES", 0)
+        monkeypatch.setattr(swarm_mode, "data_root", lambda _host: top / "docker")
+        monkeypatch.setattr(machine_uses, "package_of", lambda _path: "")
         self.host = Mock(files=LocalFiles(), clock=FakeClock())
 
     def _download(self, snapshot_id: str, directory: Path, *_: str) -> None:
