@@ -138,6 +138,8 @@ def test_no_deployment_starts_a_replaced_nodes_service_empty(owner: Owner) -> No
     said = owner.laptop.must(volumes.commands_in(said)[0])
     assert "What it had before" not in said
     assert site.rows(worker) == "kept early unsaved last"
+    lost = [each["name"] for each in backups.listed(server)["volumes"] if each["is_lost"]]
+    assert "site_database" not in lost
     server.sh("systemctl stop pipeline")
     volumes.wait_released(server)
     assert "site" in worker.sh("docker volume inspect -f {{.Labels}} site_database")

@@ -9,7 +9,6 @@ from typing import Any
 from tests.lab.observers import diagnosis
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios.volumes import Owner
 
 KEYS = "nodeagent/demo/heartbeat"
 
@@ -40,16 +39,6 @@ def only_finding(server: Machine, service: str, words: str) -> dict[str, Any]:
     finding = wait_until(found, 120, f"diagnose to say only {words!r}", pause_s=1)
     print(server.sh(f"nodeagent diagnose {service}", check=False, timeout_s=60))
     return finding
-
-
-def follow_fix(owner: Owner, server: Machine, finding: dict[str, Any]) -> None:
-    """Type the one command of a fix where its comment says."""
-    [line] = finding["fix"]
-    place = line.partition("  # on ")[2].partition(",")[0]
-    if place == "your computer":
-        owner.laptop.must(line)
-    else:
-        (server if place == "a server" else owner[place]).sh(line)
 
 
 def heartbeat_problem(server: Machine) -> str:

@@ -93,7 +93,7 @@ def test_b1_an_old_stack_file_does_not_start_on_the_old_copy(owner):
     volumes.wait_for_notice(owner, "service site_db")
     assert "site_db" in advice.heartbeat_problem(server)
     assert volumes.started_containers(owner["worker1"]) == []
-    advice.follow_fix(owner, server, finding)
+    volumes.follow_fix(owner, server, finding)
     assert site.rows(owner["worker2"]) == "kept moved"
 
 
@@ -106,7 +106,7 @@ def test_b2_a_stray_copy_is_one_fault_and_never_the_default(owner):
     volumes.wait_for_notice(owner, "site_db uses a stray copy")
     assert "uses a stray copy" in advice.heartbeat_problem(server)
     site.back_up(owner)
-    advice.follow_fix(owner, server, finding)
+    volumes.follow_fix(owner, server, finding)
     assert site.rows(home) == "kept moved"
 
     server.sh("docker service scale --detach site_db=0")
@@ -117,7 +117,7 @@ def test_b2_a_stray_copy_is_one_fault_and_never_the_default(owner):
     server.sh("docker service scale --detach site_db=1")
     wait_until(lambda: len(advice.findings(server, "site_db")) == 2, 90, "two strays", pause_s=1)
     for finding in advice.findings(server, "site_db"):
-        advice.follow_fix(owner, server, finding)
+        volumes.follow_fix(owner, server, finding)
     wait_until(lambda: not advice.findings(server, "site_db"), 90, "no stray", pause_s=1)
     assert site.rows(home) == "kept moved"
 
@@ -181,7 +181,7 @@ def test_b9_services_that_share_a_volume_get_one_node_and_move_together(owner):
         server.sh(answer.partition(": ")[2])
     [home] = advice.labelled(server, "share_files")
     stray = "share_init" if home == "worker2" else "share_app"
-    advice.follow_fix(owner, server, advice.only_finding(server, stray, "uses a stray copy"))
+    volumes.follow_fix(owner, server, advice.only_finding(server, stray, "uses a stray copy"))
 
     def owner_of_files(node):
         app = volumes.container(owner[node], "share_app")

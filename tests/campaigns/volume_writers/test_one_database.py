@@ -137,7 +137,7 @@ def test_a3_the_swarm_keeps_a_second_task_pending(owner):
     task = volumes.container(worker, "shop_db")
     with volumes.writing([worker], ANY_SERVICE) as writes:
         server.sh("docker service scale --detach shop_db=2")
-        advice.follow_fix(owner, server, advice.only_finding(server, "shop_db", "shop_database"))
+        volumes.follow_fix(owner, server, advice.only_finding(server, "shop_db", "shop_database"))
         wait_until(lambda: not advice.findings(server, "shop_db"), 60, "no finding", pause_s=1)
     assert worker.sh("docker ps -qf name=shop_") == task
     assert writes.rows <= volumes.written_rows(worker, ANY_SERVICE)
@@ -152,7 +152,7 @@ def test_a_second_writer_from_dockers_client_is_reported(owner, writer):
         server.sh(f"{volumes.CREATE} --name by-hand --constraint node.role==worker {SLEEPER}")
     finding = reported(owner, "two-writers")
     assert "can destroy data" in owner.laptop.must(shop.write(owner))
-    advice.follow_fix(owner, server, finding)
+    volumes.follow_fix(owner, server, finding)
     wait_no_fault(owner)
     assert volumes.written_rows(worker, ANY_SERVICE)
     (worker if writer == "container" else server).sh(f"docker {writer} rm by-hand")
@@ -190,7 +190,7 @@ def test_a4_a_deleted_volume_is_lost_until_it_is_restored(owner):
     rows = volumes.written_rows(worker, ANY_SERVICE)
     finding = delete_and_start_again(owner)
     owner.laptop.must("nodeagent backup demo --now")  # of the empty database
-    advice.follow_fix(owner, owner["server1"], finding)
+    volumes.follow_fix(owner, owner["server1"], finding)
     assert volumes.written_rows(worker, ANY_SERVICE) == rows
     assert data_faults(owner) == []
     owner.laptop.must(shop.write(owner))

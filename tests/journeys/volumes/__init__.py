@@ -1,1 +1,1 @@
-"""The journey of a database whose machines are lost: first all of them, and then one."""
+"""The journey of databases that lose their machines, miss a disk, move and are renamed."""

@@ -8,12 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.shared.backups import holds
 from tests.lab.clusters import cluster
 from tests.lab.rig import pages
+from tests.lab.rig.data_disks import Disk
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios import backups, shop, volumes
+from tests.lab.scenarios import absent_disks, backups, shop, volumes
+from tests.lab.scenarios.bind_mounts import Database
 from tests.lab.scenarios.volumes import Owner, query
 
 PAGE = "restore.md"
@@ -92,26 +93,27 @@ def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner
     wait_until(lambda: not server.sh("docker volume ls -qf name=site"), 60, "the blocked one to go")
 
 
-def test_a_replaced_node_starts_no_task_until_its_volume_is_restored(owner: Owner) -> None:
+def test_a_database_waits_for_a_disk_that_is_absent_after_a_reboot(owner: Owner) -> None:
     *_, name = (name for name in owner.machines if name.startswith("worker"))
-    server, number = owner[name.replace("worker", "server")], int(name[-1]) + 30
+    worker, server = owner[name], owner[name.replace("worker", "server")]
     server.sh(f"docker service update --detach --constraint-add node.hostname=={name} db")
-    query(owner[name], "INSERT INTO words VALUES ('too')")
-    owner.laptop.must("nodeagent backup demo --now")
-    owner.destroy(name)
-    owner.rent({name: number})
-    owner.laptop.must(
-        f"nodeagent add demo --replace --open {name} 192.0.2.{number} 10.10.0.{number}"
-    )
-    restore, _empty = volumes.wait_for_notice(owner, "db waits for site_database")
+    disk = Disk.add(worker, "/mnt/data")
+    stack = Database(owner, "disk", disk.mount_point)
+    stack.deploy(worker)
+    with stack.writing(worker) as writes:
+        absent_disks.wait_recorded(disk)
 
-    # As `docker stack deploy` does.
-    server.sh(f"docker service update --detach --constraint-rm {holds.constraint('db')} db")
-    backups.wait_said(server, "docker service ps --no-trunc db", "_data.awaits-a-restore")
-    said = owner.laptop.must(restore)
-    assert "What it had before" not in said, "a task has started on an empty volume"
-    assert query(owner[name], ROWS) == "kept too"
-    assert not [each for each in backups.listed(server)["volumes"] if each["is_lost"]]
+    earlier = stack.started_containers(worker)
+    disk.detach()
+    worker.reboot()
+    worker.wait_booted(180)
+    assert query(worker, ROWS) == "kept", "the node's other database runs"
+    finding = absent_disks.check_fault(stack, disk, earlier)
+
+    disk.attach()
+    volumes.follow_fix(owner, server, finding)
+    assert writes.rows <= stack.rows(worker)
+    absent_disks.wait_no_fault(owner)
 
 
 def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:

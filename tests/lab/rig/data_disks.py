@@ -6,6 +6,7 @@ while the file has another name: mount(8) then fails as it does where a disk was
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent.core import paths
@@ -46,6 +47,43 @@ ExecStart=sh -c 'until [ -e /{DISK} ]; do sleep 0.1; done'
 LOOP_DEVICES = "".join(
     f"b! /dev/loop{number} 0600 root root - 7:{number}\n" for number in range(64)
 )
+LOOP_CONF = "/etc/tmpfiles.d/loop.conf"
+
+
+@dataclass(frozen=True)
+class Disk:
+    """A disk for a user's files, which /etc/fstab mounts with `nofail`."""
+
+    machine: Machine
+    mount_point: str
+
+    @classmethod
+    def add(cls, machine: Machine, mount_point: str) -> Disk:
+        """Give a running machine an empty disk, and mount it."""
+        disk = cls(machine, mount_point)
+        _format(machine, disk._file)
+        file = disk._file.relative_to(machine.volumes)
+        machine.sh(
+            f"systemd-tmpfiles --create --boot {LOOP_CONF}; mkdir -p {mount_point}; "
+            f"echo '/{file} {mount_point} ext4 loop,nofail 0 0' >>/etc/fstab; "
+            f"systemctl daemon-reload; mount {mount_point}"
+        )
+        return disk
+
+    @property
+    def is_mounted(self) -> bool:
+        return self.machine.run("mountpoint", self.mount_point, check=False).returncode == 0
+
+    def detach(self) -> None:
+        """Make the next attempt to mount it fail."""
+        self._file.rename(self._file.with_suffix(".away"))
+
+    def attach(self) -> None:
+        self._file.with_suffix(".away").rename(self._file)
+
+    @property
+    def _file(self) -> Path:
+        return disk_of(self.machine).with_stem(self.machine.id + self.mount_point.replace("/", "-"))
 
 
 def own(machine: Machine, text: str) -> str:
@@ -62,12 +100,7 @@ def disk_of(machine: Machine) -> Path:
 
 def attach_disk(machine: Machine, *, by_fstab: bool) -> None:
     """Give a new machine a formatted disk, and have its Engine keep all data there."""
-    file = disk_of(machine)
-    run("truncate", "--size=2G", file)
-    run("mkfs.ext4", "-q", file, timeout_s=60)
-    machine.write(
-        "/etc/tmpfiles.d/loop.conf", f"c! /dev/loop-control 0600 - - - 10:237\n{LOOP_DEVICES}"
-    )
+    _format(machine, disk_of(machine))
     machine.write(str(paths.DAEMON_JSON), f'{{"data-root": "{MOUNT_POINT}/docker"}}\n')
     if by_fstab:
         machine.write("/etc/fstab", own(machine, FSTAB))
@@ -78,6 +111,12 @@ def attach_disk(machine: Machine, *, by_fstab: bool) -> None:
     wants = machine.root / "etc/systemd/system/multi-user.target.wants"
     wants.mkdir(exist_ok=True)
     (wants / unit.name).symlink_to(unit)
+
+
+def _format(machine: Machine, file: Path) -> None:
+    run("truncate", "--size=2G", file)
+    run("mkfs.ext4", "-q", file, timeout_s=60)
+    machine.write(LOOP_CONF, f"c! /dev/loop-control 0600 - - - 10:237\n{LOOP_DEVICES}")
 
 
 def away(machine: Machine) -> Path:

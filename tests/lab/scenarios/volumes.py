@@ -128,6 +128,16 @@ def commands_in(said: str) -> list[str]:
     return re.findall(r"^ +((?:nodeagent|docker) .*)$", said, re.MULTILINE)
 
 
+def follow_fix(owner: Owner, server: Machine, finding: dict[str, Any]) -> None:
+    """Type the one command of a fix where its comment says."""
+    [line] = finding["fix"]
+    place = line.partition("  # on ")[2].partition(",")[0]
+    if place == "your computer":
+        owner.laptop.must(line)
+    else:
+        (server if place == "a server" else owner[place]).sh(line)
+
+
 def wait_for_notice(owner: Owner, words: str) -> list[str]:
     """Return the commands in the notices of `status`, once one of them has these words."""
 
@@ -259,13 +269,14 @@ def query(machine: Machine, sql: str, service: str = "db") -> str:
 # -- A client that writes while a database moves
 
 #: Prints the time and the name of each row that the database on this machine has acknowledged.
+#: Its arguments are the service, the prefix of its files, and the pause between two rows.
 WRITER = """
-until [ -e /root/stop-writing ]; do
+until [ -e $2.stop ]; do
     row=$(hostname)-$(date +%s%N) id=$(docker ps -qf "name=^$1[.]")
     if [ "$id" ] && docker exec $id psql -qU app -c "INSERT INTO written VALUES ('$row')"; then
-        echo "$(date +%s.%N) $row" >>/root/acknowledged
+        echo "$(date +%s.%N) $row" >>$2.acknowledged
     fi
-    sleep 0.2
+    sleep $3
 done
 """
 
@@ -279,18 +290,25 @@ class Writes:
 
 
 @contextlib.contextmanager
-def writing(machines: Sequence[Machine], service: str = "db") -> Iterator[Writes]:
-    """Insert rows wherever the database runs. It has to begin on the first of these machines."""
+def writing(
+    machines: Sequence[Machine], service: str = "db", pause_s: float = 0.2
+) -> Iterator[Writes]:
+    """Insert rows wherever the database runs. It has to begin on the first of these machines.
+
+    Several databases can have a client at the same time.
+    """
+    unit = "writer-" + re.sub(r"\W", "", service)
+    file = f"/root/{unit}"
     query(machines[0], "CREATE TABLE IF NOT EXISTS written (name text)", service)
     for machine in machines:
-        machine.write("/root/writer", WRITER)
+        machine.write(file, WRITER)
         machine.sh(
-            "rm -f /root/stop-writing; : >/root/acknowledged; "
-            f"systemd-run --collect --unit writer sh /root/writer {service}"
+            f"rm -f {file}.stop; : >{file}.acknowledged; "
+            f"systemd-run --collect --unit {unit} sh {file} {service} {file} {pause_s}"
         )
 
     def acknowledged() -> list[list[str]]:
-        texts = [machine.read("/root/acknowledged") for machine in machines]
+        texts = [machine.read(f"{file}.acknowledged") for machine in machines]
         return [line.split() for line in "".join(texts).splitlines()]
 
     writes = Writes()
@@ -300,8 +318,8 @@ def writing(machines: Sequence[Machine], service: str = "db") -> Iterator[Writes
         count = len(acknowledged())
         wait_until(lambda: len(acknowledged()) > count, 120, "a last row")
     finally:
-        has_ended = "while systemctl is-active --quiet writer; do sleep 0.2; done"
-        cluster.on_all(machines, f"touch /root/stop-writing; {has_ended}")
+        has_ended = f"while systemctl is-active --quiet {unit}; do sleep 0.2; done"
+        cluster.on_all(machines, f"touch {file}.stop; {has_ended}")
     times = sorted(float(time) for time, _ in acknowledged())
     writes.rows = {row for _, row in acknowledged()}
     writes.longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(times))
