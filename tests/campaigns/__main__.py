@@ -33,6 +33,7 @@ FEWER_STREAMS = {
 LONGEST = {
     "crashes": ("test_kills", "test_soak", "test_hung"),
     "diagnose_nodes": ("test_listed_faults", "test_hard_cases"),
+    "directories": ("test_databases", "test_trees"),
     "drains": ("test_drain", "test_moves"),
     "engines": ("test_engine_options", "test_image_gc", "test_classic_cluster"),
     "installation": ("test_install_ways", "test_public_addresses", "test_bootstrap_obstacles"),

@@ -1,0 +1,27 @@
+"""The clusters of this campaign."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from tests.lab.rig import releases
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import volumes
+from tests.lab.scenarios.volumes import Owner
+
+#: The last release that compared paths as text, and replaced whatever a directory contained.
+RELEASE_0_7_0 = "94270d71b0918357bc8d4cf8c8faae8a21ff01af"
+PAIR = {"server1": 11, "worker1": 21}
+
+
+@contextlib.contextmanager
+def bootstrapped(
+    lab: Lab, home: Path, machines: Mapping[str, int], commit: str = ""
+) -> Iterator[Owner]:
+    """Yield the owner of a cluster that runs this tree's program, or that of a commit."""
+    with volumes.owner(lab, home, releases.of(commit) if commit else None) as owner:
+        owner.rent(machines)
+        owner.laptop.must("nodeagent bootstrap demo machines.txt --open")
+        yield owner
