@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import urllib.parse
 from collections.abc import Callable, Collection
 
@@ -40,17 +41,20 @@ class RetireAllJobs:
                 retire(host, swarm, service, "it had not finished when the backup was taken")
 
 
-def read_unretired(host: Host) -> tuple[SwarmListing, list[SwarmService]]:
+def read_unretired(
+    host: Host, retired_since: float = math.inf
+) -> tuple[SwarmListing, list[SwarmService]]:
     """Return the Swarm, with its one-off services and those of `deploy` that may be due to retire.
 
-    If there are none, this makes a single request, and the listing is empty.
+    Those that were retired after `retired_since` are included. If there are none at all, this makes
+    a single request, and the listing is empty.
     """
     counted = map(SwarmService, host.engine.query("/services?status=true") or ())
     ids, by_stack = set(), dict[str, list[SwarmService]]()
     for service in counted:
         if service.is_retired:
-            continue
-        if service.is_one_off or (JOB_LABEL in service.labels and service.replicas):
+            ids.update([service.id] if service.updated_at > retired_since else [])
+        elif service.is_one_off or (JOB_LABEL in service.labels and service.replicas):
             ids.add(service.id)
         elif service.stack and (service.is_swarm_job or _may_have_finished(service)):
             by_stack.setdefault(service.stack, []).append(service)

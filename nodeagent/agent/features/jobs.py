@@ -28,6 +28,8 @@ from nodeagent.spec.spec import NodeSpec
 SUMMARY = "no job is left to retire"
 MAX_UNSCHEDULED_S = 300.0  # after that, nobody expects the task to start
 ONE_OFF_GRACE_S = 10.0  # in which `exec --new` can read the error of a task that has failed
+REMOVAL_GRACE_S = 5.0  # for the Swarm to remove the tasks of a retired service
+RECHECK_S = 120.0  # for how long a retired service is checked for such tasks
 
 
 @frozen_dataclass
@@ -73,11 +75,29 @@ class RemoveOneOff:
         host.engine.swarm_remove_service(self.service)
 
 
+@frozen_dataclass
+class RemoveLeftTasks:
+    """Send a retired service's spec again, so that the Swarm removes a task that it has missed.
+
+    It logs `failed to update task to REMOVE` if the task's node reports at that moment, and does
+    not try again. The task's container would stay, and so would its image.
+    """
+
+    service: SwarmService = field(repr=False)
+
+    def __str__(self) -> str:
+        return f"remove the last task of the retired service {self.service.name}"
+
+    def apply(self, host: Host) -> None:
+        if refusal := host.engine.swarm_update_service(self.service, self.service.spec):
+            raise HostError("update", self.service.name, refusal)
+
+
 def observe(spec: NodeSpec, host: Host) -> JobsState | None:
     """Return None unless this is a manager, and there is a service to judge."""
     if not spec.is_server or swarm_mode.decide(spec, host, host.engine.info()).is_classic:
         return None
-    swarm, services = retirement.read_unretired(host)
+    swarm, services = retirement.read_unretired(host, host.clock.now() - RECHECK_S)
     if not services:
         return None
     locked_stacks = _locked_stacks(host, KvKeys(spec.key_prefix))
@@ -102,8 +122,12 @@ def diff(spec: NodeSpec, state: JobsState | None) -> Plan:
         if service.is_one_off:
             if _is_abandoned(state, service):
                 changes.append(RemoveOneOff(service))
-        elif _stack_of(service) not in state.locked_stacks and _is_due(state, service):
+        elif _stack_of(service) in state.locked_stacks:
+            continue
+        elif _is_due(state, service):
             ended.append(service)
+        elif service.is_retired and _has_left_tasks(state, service):
+            changes.append(RemoveLeftTasks(service))
     if ended:
         changes.append(RetireJobs(state.swarm, ended, KvKeys(spec.key_prefix)))
     return change(*changes) if changes else done(SUMMARY)
@@ -113,6 +137,11 @@ def _is_due(state: JobsState, service: SwarmService) -> bool:
     """A job that has long been waiting for a node might start at any time, unattended."""
     is_stuck = service.is_job and _is_unscheduled(state, service)
     return is_stuck or jobs.can_be_retired(state.swarm, service)
+
+
+def _has_left_tasks(state: JobsState, service: SwarmService) -> bool:
+    left = [task for task in state.swarm.all_tasks_of(service) if task.desired_state != "remove"]
+    return bool(left) and state.ages.of(service.updated_at) >= REMOVAL_GRACE_S
 
 
 def _is_unscheduled(state: JobsState, service: SwarmService) -> bool:

@@ -28,6 +28,7 @@ from nodeagent.machine.swarm.services import (
     SwarmService,
     SwarmTask,
 )
+from nodeagent.shared.jobs import spec_with_result
 from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.release_records import RELEASE_LABEL
@@ -305,3 +306,17 @@ def test_a_log_is_read_with_and_without_a_terminal() -> None:
     framed = b"".join(b"\2\0\0\0" + len(line).to_bytes(4, "big") + line for line in lines)
     for stream in (framed, b"".join(lines).replace(b"\n", b"\r\n")):
         assert parse_log_lines(stream) == "2027-01-01 first\n2027-01-02 second"
+
+
+@pytest.mark.parametrize(
+    ("age_s", "desired", "changes"),
+    [(30, "shutdown", ["update"]), (30, "remove", []), (1, "shutdown", []), (999, "shutdown", [])],
+)
+def test_a_task_that_the_swarm_has_failed_to_remove_is_removed(age_s, desired, changes):
+    manager = Manager().add(OURS, "complete", age_s=age_s)
+    assert manager.service is not None
+    retired = spec_with_result(manager.service, JobResult("", 1, 1))
+    manager.service = SwarmService({**manager.service.data, "Spec": retired})
+    manager.tasks = [SwarmTask({**manager.tasks[0].data, "DesiredState": desired})]
+    manager.run_step()
+    assert (manager.changes, manager.service.spec) == (changes, retired)
