@@ -1,6 +1,7 @@
 """The rules for the services' data, which all commands and reports share.
 
 - mounts.py says what each mount is: data, shared storage, the machine's own, or disposable.
+- node_paths.py says which directory a path or a volume really is on a node.
 - sharing.py finds the services that share files, and have to run on one node.
 - companions.py finds those that a move or a restore has to take along.
 - splits.py reports those that run on different nodes anyway.
