@@ -487,7 +487,7 @@ class ResolvedPath:
 
     path: str  # without links; what does not exist is left as it is spelled
     exists: bool
-    file_system_id: int = 0  # f_fsid of statfs(2)
+    file_system_id: str = ""  # f_fsid of statfs(2), which is too large for a number in a record
 
 
 @frozen_dataclass

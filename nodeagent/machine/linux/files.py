@@ -217,7 +217,7 @@ class LocalFiles:
             with contextlib.suppress(OSError, ValueError):
                 real = os.path.realpath(path)
                 try:
-                    found.append(ResolvedPath(real, True, os.statvfs(real).f_fsid))
+                    found.append(ResolvedPath(real, True, f"{os.statvfs(real).f_fsid:x}"))
                 except (FileNotFoundError, NotADirectoryError):
                     found.append(ResolvedPath(real, exists=False))
             _being_resolved.discard(path)

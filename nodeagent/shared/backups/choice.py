@@ -610,9 +610,9 @@ def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -
     when = f" up to {selection.at}" if selection.at else ""
     has_others = len(chosen.missing) < len(chosen.restore.volumes)
     together = " from the same time as the others" if has_others else ""
-    lines = [
-        f"nothing was changed: there is no backup of {' and '.join(chosen.missing)}{when}{together}"
-    ]
+    stored_names = {each.name: each.stored_name for each in chosen.restore.volumes}
+    names = " and ".join(stored_names.get(name, name) for name in chosen.missing)
+    lines = [f"nothing was changed: there is no backup of {names}{when}{together}"]
     for purpose, words in alternatives_for_missing(chosen, selection):
         start = command[:4] if words == ["--empty"] else command  # it allows no other option
         end = words[: words.index("--node")] if "--node" in set(command) & set(words) else words

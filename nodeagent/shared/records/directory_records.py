@@ -39,7 +39,7 @@ class DirectoryDisk:
     sources: tuple[str, ...]  # the paths, and the volumes that are bind mounts
     places: tuple[str, ...] = ()  # of those that are wholly on it, without links
     uuid: str = ""  # as udev knows it
-    file_system_id: int = 0  # from statfs(2), where that is derived from the UUID
+    file_system_id: str = ""  # from statfs(2), where that is derived from the UUID
     is_in_fstab: bool = False
     is_replaced: bool = False  # only in a report: another file system is mounted there
 

@@ -442,7 +442,7 @@ class Grant:
     strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
     # The identities of the volumes that were deleted by mistake, whose backups must not expire.
     deleted: Mapping[str, str] = field(default_factory=dict)
-    # The volumes on the node that no container shows, each with its retired services, if any.
+    # The volumes on the node that no container shows, each with its services of 0 replicas.
     without_container: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 

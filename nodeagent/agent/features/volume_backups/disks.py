@@ -133,7 +133,7 @@ class Disks:
             mount.mount_point,
             sources=(),
             uuid=uuid[1] if uuid else "",
-            file_system_id=self.node.resolved(mount.mount_point).file_system_id if has_id else 0,
+            file_system_id=self.node.resolved(mount.mount_point).file_system_id if has_id else "",
             is_in_fstab=mount.mount_point in self.node.expected_mount_points,
         )
 

@@ -64,9 +64,9 @@ def select(
             for mount in backed_up_mounts(service, shared):
                 services_by_name.setdefault(mount.source, set()).add(container.service)
     states = {state.name: state for state in known}
-    for name, retired in (without_container or {}).items():
-        if (is_bind(name) or name in volumes) and (retired or name not in states):
-            services_by_name.setdefault(name, set()).update(retired)
+    for name, idle in (without_container or {}).items():
+        if (is_bind(name) or name in volumes) and (idle or name not in states):
+            services_by_name.setdefault(name, set()).update(idle)
     in_use = {node.directory(name) for name in services_by_name}  # perhaps by another path
     for name, state in states.items():
         is_gone = node.is_deleted(name) if is_bind(name) else name not in volumes

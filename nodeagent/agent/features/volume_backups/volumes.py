@@ -229,7 +229,7 @@ def _strays_by_node(locations: Locations) -> dict[str, list[str]]:
 
 
 def _volumes_without_container(node: str, locations: Locations) -> dict[str, tuple[str, ...]]:
-    """Return the retired services by their volumes on a node, where they have no container left.
+    """Return the services with 0 replicas by their volumes on a node, where they have no container.
 
     A volume whose service was removed before its first backup is listed without any.
     """
@@ -239,8 +239,8 @@ def _volumes_without_container(node: str, locations: Locations) -> dict[str, tup
         for name in unused
         if not name.startswith("/") and [each.name for each in locations.nodes_of(name)] == [node]
     }
-    retired = [each for each in locations.swarm.services if each.is_retired]
-    for service in sorted(retired, key=lambda each: each.name):
+    idle = [each for each in locations.swarm.services if not (each.is_global or each.replicas)]
+    for service in sorted(idle, key=lambda each: each.name):
         for name in dict.fromkeys(mount.data_name for mount in backed_up_mounts(service)):
             homes = locations.nodes_of(name) or locations.nodes_with_copy(name)
             if any(each.name == node for each in homes):

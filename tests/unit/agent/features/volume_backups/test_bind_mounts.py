@@ -13,7 +13,13 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.converge.changes import StartTransientUnit
-from nodeagent.agent.features.volume_backups import bind_mounts, disks, local_volumes, locations
+from nodeagent.agent.features.volume_backups import (
+    bind_mounts,
+    disks,
+    local_volumes,
+    locations,
+    volumes,
+)
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import Op
 from nodeagent.machine.swarm.nodes import meets_constraints
@@ -59,7 +65,7 @@ class Site:
         bind_mounts.guard(self.worker.spec, host)
 
     def mount(self, device, uuid="first"):
-        line = f"2 1 {device} / {self.data} rw - xfs /dev/sdb rw\n" if device else ""
+        line = f"2 1 {device} / {self.data} rw - ext4 /dev/sdb rw\n" if device else ""
         self.worker.files.texts[paths.MOUNT_INFO] = ROOT + line
         self.worker.files.texts[paths.UDEV_DATA / f"b{device}"] = f"E:ID_FS_UUID={uuid}\n"
 
@@ -92,10 +98,13 @@ class Site:
         return meets_constraints(service.template, self.node) and source.exists()
 
     @property
-    def problems(self):
+    def locations(self):
         host = self.server.host
-        read = locations.read_locations(self.server.spec, host, host.consul.get(KEYS.prefix))
-        return find_problems(read, "demo")
+        return locations.read_locations(self.server.spec, host, host.consul.get(KEYS.prefix))
+
+    @property
+    def problems(self):
+        return find_problems(self.locations, "demo")
 
     def settle(self, after_each=lambda: None):
         for _ in range(20):
@@ -185,6 +194,13 @@ def test_the_label_of_an_earlier_spelling_stays_for_as_long_as_a_pin_needs_it(si
         names = {source.rstrip("/"), str(Path(source))}
         assert site.node.labels.keys() >= set(map(location_label, names))
     assert location_label(str(site.data)) not in site.node.labels
+
+
+def test_a_directory_is_backed_up_although_its_service_is_scaled_to_0(site):
+    site.deploy(str(site.data))
+    site.services[0].spec["Mode"] = {"Replicated": {"Replicas": 0}}
+    site.services = [SwarmService(each.data) for each in site.services]
+    assert volumes._volumes_without_container(NODE, site.locations) == {str(site.data): ("db",)}
 
 
 def test_backups_of_a_directory_end_when_it_is_deleted_or_has_another_name(site):
