@@ -21,6 +21,7 @@ from nodeagent.shared.backups.backup_volumes import is_source_of, mounts
 from nodeagent.shared.volumes.mounts import classify
 
 Use = tuple[SwarmService, Mount]
+Containers = Mapping[str, Sequence[str]]  # their names, by the source of a mount
 
 
 @frozen_dataclass
@@ -139,6 +140,10 @@ class _Users:
                 for directory in (path, *path.parents) if path.is_absolute() else ():
                     self._by_directory.setdefault(directory, []).append(service)
 
+    @property
+    def names_by_source(self) -> dict[str, list[str]]:
+        return {source: [it.name for it, _ in uses] for source, uses in self._by_source.items()}
+
     def mounts_of(self, volume: Volume) -> list[Use]:
         uses = (*self._by_source.get(volume.name, ()), *self._with_templates)
         return [(user, mount) for user, mount in uses if is_source_of(mount.source, volume.name)]
@@ -163,6 +168,7 @@ class _VolumeFinder:
 
     def on_node(self, node: str, listed: NodeListings) -> Iterator[StackObject]:
         containers = self._foreign_containers(listed)
+        by_path = self._users_by_path(listed, containers)
         for volume in sorted(map(Volume, listed.volumes), key=lambda each: each.name):
             # The last release decides whether a volume is external or disposable.
             users = self.current if self.current.names_for(volume) else self.earlier
@@ -170,7 +176,9 @@ class _VolumeFinder:
             if volume.is_anonymous or not (is_used or _stack_of(volume.data) == self.stack):
                 continue
             uses = users.mounts_of(volume)
-            reason = self._why_it_stays(volume, uses, containers.get(volume.name, ()))
+            reason = self._why_it_stays(
+                volume, uses, [*containers.get(volume.name, ()), *by_path.get(volume.name, ())]
+            )
             needs_backup = any(classify(*use) == "data" for use in uses)
             if not is_used:
                 needs_backup = mounts(_mounting(volume), volume.name)
@@ -188,6 +196,16 @@ class _VolumeFinder:
                 for mount in container.mounts:
                     names.setdefault(mount.source, []).append(container.name)
         return names
+
+    def _users_by_path(self, listed: NodeListings, containers: Containers) -> Containers:
+        """Return the others that mount a volume's directory, by whichever path and link."""
+        node, found = listed.paths, dict[str, list[str]]()
+        own = {node.directory(name): name for name, it in node.volumes.items() if not it.is_bind}
+        for source, users in (*self.others.names_by_source.items(), *containers.items()):
+            directory = PurePosixPath(node.directory(source))
+            for name in filter(None, map(own.get, map(str, (directory, *directory.parents)))):
+                found.setdefault(name, []).extend(users)
+        return found
 
     def _why_it_stays(self, volume: Volume, uses: Sequence[Use], containers: Sequence[str]) -> str:
         if any(mount.volume_labels.get(STACK_LABEL) != self.stack for _, mount in uses):

@@ -37,6 +37,7 @@ from nodeagent.shared.records.kv_keys import KvKeys, keys_of
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.locks import Claim, DataLock
+from nodeagent.shared.volumes.node_paths import bind_sources
 from nodeagent.shared.volumes.problems import command_to_remove_copy
 
 if TYPE_CHECKING:
@@ -99,7 +100,8 @@ class Undeployment:
         locations = target.read_records(Locations(swarm, self._keys, {}))
         seen = replace(observe_services(self.stack, swarm, target), locations=locations)
         history = History.parse(self.stack, target.read_releases(self.stack))
-        nodes = target.list_nodes(swarm.nodes)
+        mounts = [mount for each in swarm.services for mount in each.template.mounts]
+        nodes = target.list_nodes(swarm.nodes, (), bind_sources(it.source for it in mounts))
         removal = plan_removal(seen, nodes, history, with_volumes=self.with_volumes)
         if removal.is_empty:
             raise unknown_stack_error(self.stack, swarm)

@@ -36,6 +36,7 @@ from tests.unit.agent.operations.restore.moving_cluster import (
     Files,
     Restic,
     Waits,
+    answer_at_once,
     three_nodes,
 )
 from tests.unit.branches import Killed
@@ -124,6 +125,7 @@ class Cluster:
         births: dict[object, str] = {}
         real_created = directories.created
         monkeypatch.setattr(directories, "created", created)
+        answer_at_once(this, monkeypatch)
         monkeypatch.setattr(repositories, "restic_for", Mock())
         monkeypatch.setattr(storage, "repository_below", lambda _, name, __: Restic(this, name))
         monkeypatch.setattr(linux_files, "_fsync", lambda _path: None)

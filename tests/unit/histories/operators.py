@@ -402,7 +402,7 @@ class _Target:
     def read_releases(self, stack):
         return self.cluster.swarm.releases.of(stack)
 
-    def list_nodes(self, nodes):
+    def list_nodes(self, nodes, *_):
         listings = {}
         for node in nodes:
             engine = self.cluster.engines[node.name]

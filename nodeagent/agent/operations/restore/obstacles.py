@@ -1,7 +1,7 @@
 """Refuses a move or a restore of a directory that is not its services' alone, before any change.
 
 Only a node knows what a path really is, so the command asks each node of the plan through Consul.
-volume_backups/ownership.py has the rules. A volume that Docker keeps is checked only by the job.
+volume_backups/ownership.py has the rules, which the node's job applies again before each swap.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
-from nodeagent.core import json_records
+from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -62,19 +62,23 @@ class DirectoryChecks:
         asked = {
             node: _replacement(restore, role, locations, node) for node, role in _roles(restore)
         }
-        if not any(it.devices or min(it.names).startswith("/") for it in asked.values()):
+        if any(map(_has_directories, asked.values())):
+            self._refuse_earlier_releases(asked)
+        elif self.records.outdated(*asked, needed=CHECKS_FORMAT) or not any(
+            _may_have_other_users(asked[node], locations, node) for node in asked
+        ):
             return []
-        self._refuse_earlier_releases(asked)
         answers = self._ask(asked)
         for node, answer in answers.items():
             for obstacle in answer.obstacles:
                 if obstacle.name in restore.names:
                     raise RefusedError("\n".join(self._refusal(restore, node, obstacle)))
         has_files = answers[restore.node].with_files if restore.relocates else ()
+        kept = [name for name in restore.names if name in has_files]
+        silent = [node for node, answer in answers.items() if not answer.is_answered]
         return [
-            one_line(f"{restore.node} has other files in {name}. They are kept beside it.")
-            for name in restore.names
-            if name in has_files
+            *(one_line(f"{restore.node} has other files in {it}. They are kept.") for it in kept),
+            *(f"{node} has not answered, and checks its directories later." for node in silent),
         ]
 
     # -- Asking
@@ -96,13 +100,14 @@ class DirectoryChecks:
         ]
         consul.transact(*questions, Op("set", self.records.keys.directories_news, check_id))
         try:
-            return {node: self._answer(node, key) for node, key in keys.items()}
+            return {node: self._answer(node, key, asked[node]) for node, key in keys.items()}
         finally:
             with contextlib.suppress(HostError):
                 stale = [key for node in asked for key in self._stale_keys(node, now)]
                 consul.transact(*(Op("delete", key) for key in [*keys.values(), *stale[:20]]))
 
-    def _answer(self, node: str, key: str) -> DirectoryCheck:
+    def _answer(self, node: str, key: str, replacement: Replacement) -> DirectoryCheck:
+        """A node with a full disk does not answer, but its data must be able to leave."""
         for _ in polling.attempts(self.host.clock, interval_s=POLL_S, timeout_s=ANSWER_TIMEOUT_S):
             text = self.host.consul.get(key).get(key, ABSENT).value
             check = json_records.parse(DirectoryCheck, text)
@@ -110,7 +115,7 @@ class DirectoryChecks:
                 raise HostError("check the directories of", node, safe_line(check.error))
             if check and check.is_answered:
                 return check
-        raise HostError("check the directories of", node, "its agent is paused, or does not answer")
+        return DirectoryCheck(replacement, 0)
 
     def _stale_keys(self, node: str, now: float) -> Iterator[str]:
         for key, entry in self.records.entries.items():
@@ -128,13 +133,16 @@ class DirectoryChecks:
             f"nothing was changed, because {name} on {node} cannot be replaced: {reason}."
         )
         if obstacle.kind == "disk":
-            yield "Mount that disk, and run this again."
+            yield "Mount that disk and run this again, or choose another node."
+            yield f"If the disk is lost, remove it from {paths.FSTAB}, and see nodeagent diagnose."
         elif obstacle.kind == "spelling" and obstacle.respelled:
             old, new = safe_line(obstacle.spelled), safe_line(obstacle.respelled)
             yield (
                 f"Give these files one name: in the stack file, replace {old} with {new}, and "
                 "deploy it. Then run this again."
             )
+        elif obstacle.kind == "used" and not name.startswith("/"):
+            yield "Remove that use" + ", or choose another node" * is_other_data + "."
         else:
             if is_other_data:
                 yield "Choose another node, or give the data a directory of its own:"
@@ -202,6 +210,21 @@ def _roles(restore: VolumeRestore) -> Iterator[tuple[str, Role]]:
     if restore.changes_node:
         yield restore.source, "source"
     yield restore.node, "target" if restore.relocates else "in place"
+
+
+def _has_directories(replacement: Replacement) -> bool:
+    return bool(replacement.devices) or any(name.startswith("/") for name in replacement.names)
+
+
+def _may_have_other_users(replacement: Replacement, locations: Locations, node_name: str) -> bool:
+    """Whether a node's report gives a reason to ask it about volumes that Docker keeps."""
+    node = locations.swarm.ready_node(node_name)
+    report = locations.report_of(node) if node else None
+    if report is None:
+        return False
+    used = {source for container in report.containers for source in container.sources}
+    used.update(report.aliases.values(), report.names if replacement.role == "target" else ())
+    return not used.isdisjoint(replacement.names)
 
 
 def _replacement(

@@ -153,7 +153,7 @@ class SimulatedSwarm:
             entries[locations.keys.local_volumes(name)] = Entry(report, 0)
         return replace(locations, entries=entries), listings
 
-    def list_nodes(self, nodes, sources=()):
+    def list_nodes(self, nodes, sources=(), _paths=()):
         listings = {}
         for name in {node.name for node in nodes} - self.silent:
             anonymous = [volume for node, volume in (*self.held, *self.stopped) if node == name]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
@@ -50,6 +51,7 @@ class WithStorage(Directory):
 class Cluster(SimulatedSwarm):
     def __init__(self):
         super().__init__()
+        self.links = {}
         for name, text in {"shop": SHOP, "blog": BLOG}.items():
             self.send(self.plan(text, name=name).objects.requests, [])
             for change in self.plan(text, name=name).services:
@@ -67,10 +69,11 @@ class Cluster(SimulatedSwarm):
         ]
         self.backups, self.failing = 0, ""
 
-    def list_nodes(self, _nodes, _sources=()):
+    def list_nodes(self, _nodes, *_):
         mounts = [{"Type": "volume", "Name": "shop_in_container"}]
         container = {"Names": ["/tool"], "State": "exited", "Mounts": mounts}
-        return {NODE.name: NodeListings("", tuple(self.volumes), (container,), (), {}, {})}
+        listed = NodeListings("", tuple(self.volumes), (container,), (), {}, {})
+        return {NODE.name: replace(listed, real_paths=self.links)}
 
     def remove(self, kind, names, node=None):
         self.volumes = [each for each in self.volumes if not node or each["Name"] not in names]
@@ -118,6 +121,13 @@ def test_only_the_stacks_own_unused_volumes_are_removed_and_after_a_backup():
         "  nodeagent restore demo volume/shop_old",
         "Stack shop is removed.",
     ]
+
+
+def test_a_volume_stays_if_another_stack_reaches_it_through_a_link():
+    cluster = Cluster()
+    cluster.links = {"/volumes/shop_by_path/files": "/volumes/shop_data/files"}
+    assert cluster.undeploy()[-1] == "volume rm shop_from_compose shop_old shop_scratch"
+    assert "volume shop_data on alder: stays, because blog_web uses it" in cluster.said
 
 
 def test_without_the_option_all_volumes_stay_and_are_listed():

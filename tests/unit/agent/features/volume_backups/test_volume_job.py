@@ -17,6 +17,7 @@ from nodeagent.core.errors import CommandFailed
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.volumes import directories, machine_uses
 from nodeagent.machine.volumes.containers import VolumeEngine
+from nodeagent.machine.volumes.listings import ListedContainer
 from nodeagent.machine.volumes.restic import Restic
 from nodeagent.shared.backups import storage
 from nodeagent.shared.records.volume_records import (
@@ -51,6 +52,7 @@ class Node:
         self.restic = Mock(
             Restic, restore=Mock(side_effect=self._download), version=lambda: (0, 15)
         )
+        self.containers: list[ListedContainer] = []
         self.damaged = ""  # the id of a snapshot
         monkeypatch.setattr(repositories, "restic_for", Mock())
         monkeypatch.setattr(storage, "repository_below", lambda *_: self.restic)
@@ -74,7 +76,7 @@ class Node:
         restore = GrantedRestore("1", volumes, "", False, False, may_exchange)
         grant = Grant("new", "", {}, {}, restores=(restore,) if is_granted else ())
         paths.VOLUMES_GRANT.write_text(json_records.dump(grant))
-        engine = Mock(VolumeEngine, containers=list, volumes_by_name=dict)
+        engine = Mock(VolumeEngine, containers=lambda: self.containers, volumes_by_name=dict)
         VolumeJob(replace(make_spec(), rehearsal=True), self.host, engine).run_due_tasks()
         return schedule.read_report(self.host.files).restores["1"]
 
@@ -96,6 +98,17 @@ def test_nothing_is_exchanged_until_the_servers_allow_it(node: Node) -> None:
     assert (node.run().state, node.contents()) == ("done", ["new"] * 2)
     assert (node.contents("before-restore"), node.contents("download")) == (["old"] * 2, [])
     assert node.restic.restore.call_count == len(NAMES)
+
+
+def test_nothing_is_exchanged_if_a_container_has_started_during_the_download(node: Node) -> None:
+    def download(*arguments: Any) -> None:
+        node._download(*arguments)
+        mounts = [{"Type": "bind", "Source": f"{node.places[0]}/inner", "RW": True}]
+        node.containers = [ListedContainer({"Names": ["/db"], "Mounts": mounts})]
+
+    node.restic.restore.side_effect = download
+    assert "container db uses" in node.run().message
+    assert (node.contents(), node.contents("download")) == (["old"] * 2, [])
 
 
 def test_a_withdrawn_restore_leaves_no_download(node: Node) -> None:

@@ -25,8 +25,10 @@ from nodeagent.agent.features.volume_backups import (
     repositories,
     volumes,
 )
+from nodeagent.agent.features.volume_backups.ownership import Ownership
 from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
 from nodeagent.agent.operations.move import Move
+from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.commands.restore import parse_subject
@@ -41,6 +43,7 @@ from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import BackupResult, Snapshot
 from nodeagent.shared.backups import storage
 from nodeagent.shared.backups.choice import Selection
+from nodeagent.shared.records.directory_records import DirectoryCheck
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.volumes.pins import LIMIT_OPTION
 from nodeagent.shared.volumes.problems import DataProblem, find_problems
@@ -166,6 +169,19 @@ class Engine:
         self.cluster.stop_task()
 
 
+def answer_at_once(cluster, monkeypatch) -> None:
+    """Stand in for the nodes' jobs that answer a command's questions about directories."""
+
+    def ask(_self, asked):
+        answers = {}
+        for node, replacement in asked.items():
+            found = Ownership.read(cluster.hosts[node], cluster.engines[node], replacement)
+            answers[node] = DirectoryCheck(replacement, 0, True, tuple(found.obstacles()))
+        return answers
+
+    monkeypatch.setattr(DirectoryChecks, "_ask", ask)
+
+
 class MovingCluster:
     """The database writes one row into both of its volumes in each round."""
 
@@ -212,6 +228,7 @@ class MovingCluster:
 
     def _use_stand_ins(self, monkeypatch) -> None:
         exchange = directories.exchange
+        answer_at_once(self, monkeypatch)
         monkeypatch.setattr(repositories, "restic_for", Mock())
         monkeypatch.setattr(storage, "repository_below", lambda _, name, __: Restic(self, name))
         monkeypatch.setattr(linux_files, "_fsync", lambda _path: None)

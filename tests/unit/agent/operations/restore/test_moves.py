@@ -15,6 +15,7 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.machine.volumes.listings import ListedContainer
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.agent.operations.restore.moving_cluster import NODES, MovingCluster
 from tests.unit.branches import Killed
@@ -364,3 +365,15 @@ def test_no_history_starts_a_task_on_a_replaced_copy(cluster, seed):
         print(event.__name__)
         event()
         play.follow_advice()
+
+
+def test_a_move_onto_the_volume_of_a_stopped_container_changes_nothing(cluster, monkeypatch):
+    engine, before = cluster.engines["worker22"], cluster.service
+    engine.create_volume(NAMES[0])
+    mounts = [{"Type": "volume", "Name": NAMES[0], "RW": True}]
+    stopped = ListedContainer({"Names": ["/old"], "State": "exited", "Mounts": mounts})
+    monkeypatch.setattr(engine, "containers", lambda: [stopped])
+    cluster.rounds()
+    with pytest.raises(RefusedError, match=f"container old uses {NAMES[0]}"):
+        cluster.type("nodeagent move demo db worker22")
+    assert (cluster.service, cluster.task_node) == (before, "worker21")
