@@ -124,7 +124,7 @@ RELEASES = PROGRAM / "release"  # the release files, which new machines download
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
 # The program and Consul's image, while `bootstrap` starts over. `reset` does not remove it.
 KEPT_DOWNLOADS = Path("/var/lib/nodeagent-downloads.tar")
-# The ids of the containers that `bootstrap` has to start again. It outlasts starting over.
+# The ids of the containers that `bootstrap` or `reset` has to start again.
 STOPPED_CONTAINERS = Path("/var/lib/nodeagent-containers")
 RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
 CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"

@@ -113,7 +113,7 @@ def describe_uninstall(cluster: RemoteCluster, states: Mapping[Target, NodeState
     else:
         paragraphs.append(
             "The Swarm is removed with all its services, secrets, configs and networks. Docker "
-            "stays, with its original options, its images and its volumes."
+            "restarts with its original options, and keeps its images and its volumes."
         )
     paragraphs.append(_describe_services(cluster, states))
     if not cluster.directory.is_rehearsal():

@@ -39,7 +39,7 @@ from nodeagent.agent.converge.cycle import (
 )
 from nodeagent.agent.features import encryption
 from nodeagent.agent.features.volume_backups import disks
-from nodeagent.agent.operations import adopt
+from nodeagent.agent.operations import adopt, own_containers
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
 from nodeagent.core import paths
@@ -268,7 +268,9 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
         # There may be no servers to assign update slots, to list the nodes for closed ports, or to
         # say which volumes are awaited.
         node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())
+        own_containers.record(host, apply)
         cycle = undo_steps(node, host, STEPS, progress, apply)
+        own_containers.start(host, apply)
     if cycle.is_ready:
         if disks.read_hidden(host.files):
             apply(disks.PutBackDirectories(), host)

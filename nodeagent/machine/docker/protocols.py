@@ -97,6 +97,8 @@ class SwarmEngine(Protocol):
     def listed_containers(self) -> list[ListedContainer]:
         """Return all containers, the oldest first."""
 
+    def start_container(self, name: str) -> None: ...
+
     def has_tasks(self) -> bool:
         """Whether a container of any service of the Swarm runs here."""
 

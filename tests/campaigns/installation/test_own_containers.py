@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.core import paths
+from nodeagent.laptop.bootstrap import own_containers
 from tests.lab.rig import images
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
@@ -58,8 +59,12 @@ def test_the_backup_that_uninstall_saves_restores_the_cluster(owner: Owner) -> N
     laptop, server = owner.laptop, owner["server1"]
     server.sh("echo new | docker secret create last-minute -")
     said = laptop.must("nodeagent uninstall demo")
-    assert server.peek(str(paths.SPEC)) is None
+    assert (running(owner), server.peek(str(paths.SPEC))) == (["always", "plain"], None)
     laptop.must("git init -q . && git check-ignore demo/backups/*.backup")
     [restore] = re.findall("nodeagent restore .*", said)
-    laptop.must(f"{restore} --open")
+    said = laptop.type(f"{restore} --open")  # the owner answers only the first question
+    assert said.endswith("exit 3")
+    assert own_containers.QUESTION in said
+    laptop.must(f"{restore} --open --yes")
+    assert running(owner) == ["always", "plain"]
     assert server.sh("docker secret ls --format {{.Name}}") == "last-minute"

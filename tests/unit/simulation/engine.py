@@ -118,6 +118,7 @@ class FakeEngine:
         self.store: Mapping[str, str] = {}  # the options for a cluster store that are in force
         self.hidden_options: set[str] = set()  # those in force that `info` does not show
         self.logs: dict[str, LogSettings] = {}  # by container
+        self.own_containers: dict[str, str] = {}  # their states; none has a restart policy
         self.image_count = 0
         self.start_errors: dict[str, str] = {}  # those that could not start: the reason
         self.ingress: Mapping[str, str] = {}  # that network's options
@@ -165,6 +166,7 @@ class FakeEngine:
         A start puts every option in force. A reload takes a cluster store only if there is none.
         """
         if is_start:
+            self.own_containers = dict.fromkeys(self.own_containers, "exited")
             self.neighbours = {self.machine.name}
             self.own_name = ""
             self.has_stale_error = False
@@ -511,7 +513,12 @@ class FakeEngine:
 
     def listed_containers(self) -> list[ListedContainer]:
         self._require_running()
-        return []
+        states = self.own_containers.items()
+        return [ListedContainer({"Id": name, "State": state}) for name, state in states]
+
+    def start_container(self, name: str) -> None:
+        self._require_running()
+        self.own_containers[name] = "running"
 
     def has_tasks(self) -> bool:
         self._require_running()

@@ -94,12 +94,14 @@ def test_killed_after_every_change_a_second_reset_finishes(how: str, resolved: b
         if how == "left":
             left(machine)
         machine.systemd.disable(paths.AGENT_UNIT)
+        machine.engine.own_containers = {"plain": "running", "stopped": "exited"}
         try:
             reset(machine.host, lambda _: None, apply)
         except Killed:
             assert machine.files.exists(paths.LAUNCHER), "the program goes last of all"
         assert reset(machine.host, lambda _: None).is_ready
         assert_as_before(machine, before)
+        assert machine.engine.own_containers == {"plain": "running", "stopped": "exited"}
 
     changes = killed_at_each_change(scenario)
     assert changes > 30, "the run has become so short that this test says nothing"
