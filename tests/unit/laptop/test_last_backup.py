@@ -86,7 +86,7 @@ def test_a_new_backup_is_saved_and_ignored_and_the_printed_command_restores_it(
     laptop = site.laptop
     words = site.uninstall()
     assert saved() == (NEWEST,)
-    assert "/backups" in laptop.read(".gitignore").split()
+    assert "/backups" in laptop.read(str(Path("demo/.gitignore").absolute())).split()
     assert "backups" in laptop.read(str(Path("demo/.dockerignore").absolute())).split()
 
     Path("demo/machines.txt").write_text(laptop.read("machines.txt"))
