@@ -17,7 +17,7 @@ version: "3.8"
 services:
   db:
     image: postgres:17
-    environment: [POSTGRES_USER=app, POSTGRES_PASSWORD=hush]
+    environment: [POSTGRES_USER=app, POSTGRES_PASSWORD_FILE=/etc/hostname]
     volumes: [/var/lib/postgresql/data]
     stop_signal: SIGHUP
     stop_grace_period: 10s
@@ -86,9 +86,9 @@ def test_a_node_with_the_only_copy_is_not_removed_and_comes_back(owner):
 
 def test_the_rows_of_a_crashed_task_are_kept_by_following_the_advice(owner):
     server, worker = owner["server1"], owner["worker1"]
-    options = "--env POSTGRES_USER=app --env POSTGRES_PASSWORD=hush --restart-delay 1s"
+    options = "--env POSTGRES_USER=app --env POSTGRES_PASSWORD_FILE=/etc/hostname"
     options += " --health-cmd 'pg_isready --host 127.0.0.1' --health-interval 1s"
-    options += " --health-start-period 10m --mount dst=/var/lib/postgresql/data"
+    options += " --health-start-period 10m --restart-delay 1s --mount dst=/var/lib/postgresql/data"
     server.sh(f"{volumes.CREATE} --name db --constraint node.role==worker {options} postgres:17")
     with volumes.writing([worker]) as writes:
         worker.sh(f"docker kill {volumes.container(worker, 'db')}")
