@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -121,7 +122,8 @@ def test_one_command_keeps_the_swarm_when_two_of_three_servers_are_lost(
     def warning() -> str | Waiting:
         rows = [row for row in diagnose(first)[1]["checks"] if row["id"] == "consul.autopilot"]
         found = [row for row in rows if "has left 1 of 3 servers" in row["cause"]]
-        return str(found[0]["evidence"][0]) if found else Waiting(rows)
+        return "\n".join(found[0]["evidence"]) if found else Waiting(rows)
 
-    advice = wait_until(warning, 90, "diagnose to report the lost servers")
-    laptop.must(advice.partition("run on your computer: ")[2])
+    evidence = wait_until(warning, 90, "diagnose to report the lost servers")
+    [command] = re.findall("run on your computer: (.*)", evidence)
+    laptop.must(command)
