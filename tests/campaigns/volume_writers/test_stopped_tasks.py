@@ -82,6 +82,7 @@ def test_a_node_with_the_only_copy_is_not_removed_and_comes_back(owner):
     cluster.wait_ready([server, worker])
     assert volumes.written_rows(worker, "old_db") == rows
     owner.laptop.must("nodeagent undeploy demo old --volumes --yes")
+    volumes.wait_forgotten(server, "worker1", "old_db.var-lib-postgresql-data")
 
 
 def test_the_rows_of_a_crashed_task_are_kept_by_following_the_advice(owner):
