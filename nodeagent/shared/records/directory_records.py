@@ -24,6 +24,7 @@ Role = Literal[
 ]
 ObstacleKind = Literal[
     "used",  # by another service, container or process
+    "record",  # it contains a live copy that no service mounts
     "spelling",  # another path leads to the same files
     "mount point",
     "disk",  # it is not mounted
@@ -93,7 +94,7 @@ class Obstacle:
     name: str
     kind: ObstacleKind
     reason: str  # completes "it cannot be replaced, because …"
-    spelled: str = ""  # for `spelling`: the other path
+    spelled: str = ""  # for `spelling` and `record`: the other path
     respelled: str = ""  # and the same files, by a path that begins like `name`
 
 

@@ -135,7 +135,26 @@ def move_of_a_file_without_its_parents(owner: Owner) -> None:
     assert target.sh(describe) == before
 
 
+def move_around_a_removed_stack(owner: Owner) -> None:
+    source, target = owner["worker1"], owner["server1"]
+    inner, outer = Stack(owner, "gone", "/srv/around/gone"), Stack(owner, "around", "/srv/around")
+    inner.deploy(source)
+    inner.sh(source, "echo kept >row")
+    wait_until(
+        lambda: location_label(inner.source) in target.sh("docker node inspect worker1"),
+        90,
+        "its label",
+    )
+    owner.laptop.must("nodeagent undeploy demo gone --yes")
+    outer.deploy(source)
+    move = "nodeagent move demo around_app server1"
+    follow(outer, refused_without_a_change(outer, "worker1", move).partition("Otherwise")[0])
+    owner.laptop.must(f"{move} --yes")
+    assert outer.sh(target, "cat gone/row") == "kept"
+
+
 CASES = (
+    move_around_a_removed_stack,
     move_onto_another_database,
     second_writer_under_another_name,
     second_writer_in_dockers_directory,

@@ -129,7 +129,8 @@ class Ownership:
         for use in (each for each in self._uses if self._is_in_the_way(each, directory)):
             used = self.node.directory(use.source)
             if use.is_record:
-                yield Obstacle(name, "used", f"it contains the only live copy of {use.source}")
+                reason = f"it contains the only live copy of {use.source}"
+                yield Obstacle(name, "record", reason, use.source)
             elif is_target or not is_within(used, directory) or is_within(use.source, name):
                 yield Obstacle(name, "used", f"{use.user} uses {use.source}")
             else:
@@ -145,7 +146,7 @@ class Ownership:
             return is_above and use.may_run and not use.is_read_only
         if role == "target":
             return True
-        if use.is_record or (role == "in place" and use.is_read_only):  # a reader is restarted
+        if role == "in place" and use.is_read_only:  # a reader is restarted
             return False
         return use.may_run or used != directory
 

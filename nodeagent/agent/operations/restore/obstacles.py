@@ -35,7 +35,7 @@ from nodeagent.shared.records.directory_records import (
     Replacement,
     Role,
 )
-from nodeagent.shared.records.volume_records import CHECKS_FORMAT, VolumeRestore
+from nodeagent.shared.records.volume_records import CHECKS_FORMAT, VolumeRestore, location_label
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes import pins
 from nodeagent.shared.volumes.locations import Locations
@@ -148,6 +148,12 @@ class DirectoryChecks:
                 yield "Choose another node, or give the data a directory of its own:"
             elif obstacle.kind == "used":
                 yield "Remove that use, or give the data a directory of its own:"
+            elif obstacle.kind == "record":
+                path = safe_line(obstacle.spelled)
+                forget = ("docker", "node", "update", "--label-rm", location_label(path), node)
+                yield f"If no stack will mount {path} again, run this first:"
+                yield f"  {shell_command('nodeagent', 'ssh', self.directory, '--', *forget)}"
+                yield "Otherwise, give the data a directory of its own:"
             else:
                 yield "Give the data a directory of its own, which leaves this one as it is:"
             yield from self._way_to_own_directory(restore, obstacle, node)

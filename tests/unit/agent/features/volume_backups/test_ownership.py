@@ -72,9 +72,12 @@ def test_another_container(top, source, options, refused):
     assert tuple(role for role in ROLES if obstacles(top, role, other)) == refused
 
 
-@pytest.mark.parametrize(("service", "refused"), [("stopped", ROLES), ("", ("target",))])
-def test_a_directory_inside_that_has_no_container(top, service, refused):
-    others = (OtherUse(str(top / "srv/app/db"), service),)
+@pytest.mark.parametrize(
+    ("source", "service", "refused"),
+    [("srv/app/db", "stopped", ROLES), ("srv/app/db", "", ROLES), ("link", "", ("target",))],
+)
+def test_a_directory_that_has_no_container(top, source, service, refused):
+    others = (OtherUse(str(top / source), service),)
     assert tuple(role for role in ROLES if obstacles(top, role, others=others)) == refused
 
 
