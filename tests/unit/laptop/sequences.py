@@ -104,6 +104,7 @@ class Sequencer:
         self.running: list[_Command] = []  # the last one is at work
         self.edits = 0
         self.last_exit_code = 0
+        self.is_uninstalled = False
         self.update = RollingUpdate(self.model, [])
         self.model.boot_ticks = 3
         self.shell.before_call, self.shell.before_change = self._on_call, self._on_change
@@ -156,7 +157,8 @@ class Sequencer:
         return self.model.harms
 
     def _is_cluster_left(self) -> bool:
-        return any(node.is_running for node in self.model.servers)
+        """A server that an uninstall has left out is no cluster."""
+        return not self.is_uninstalled and any(node.is_running for node in self.model.servers)
 
     # -- what the owners do
 
@@ -366,6 +368,7 @@ class Sequencer:
             self.model.may_lose_data = may_lose_data
         self.log.append(f"{said}exit {exit_code}")
         self.last_exit_code = exit_code
+        self.is_uninstalled |= verb == "uninstall" and exit_code == 0
         if not command.is_killed and not self.running:
             self._judge_drains(command, said, exit_code)
         return said
