@@ -78,9 +78,9 @@ def test_only_the_application_follows_its_tag_until_the_printed_command_is_run(s
 
 @pytest.mark.parametrize(("options", "policy"), [([], "missing"), (["--pull"], "always")])
 def test_the_flag_overrides_the_file_and_is_repeated_in_advice(monkeypatch, options, policy):
-    deployment = Mock()
+    deployment, listing = Mock(), Mock(services=[])
     monkeypatch.setattr("nodeagent.laptop.deploy.deploy.Deployment", deployment)
-    monkeypatch.setattr("nodeagent.laptop.services.ask_manager", lambda *_: (None, None, 0))
+    monkeypatch.setattr("nodeagent.laptop.services.ask_manager", lambda *_: (None, listing, 0))
     monkeypatch.setattr(deploy_command, "logins_for", lambda *_: {})
     words = ["deploy", "demo", "f", *options]
     stack = stack_of("shop", {"services": {"db": {"image": "db", "pull_policy": "missing"}}})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -26,7 +27,7 @@ MOUNTINFO = """\
 34 28 0:41 / /filer rw - nfs4 filer:/ rw
 """
 LINKS = {"/link/db": "/data/db", "/moved": "/moved.has-moved", "/filer/link": "/asked"}
-VOLUMES = {
+VOLUMES: dict[str, Any] = {
     "named": {"Mountpoint": "/docker/named/_data"},
     "bound": {"Options": {"o": "bind", "device": "/link/db"}},
 }
