@@ -101,5 +101,6 @@ def test_the_rows_of_a_crashed_task_are_kept_by_following_the_advice(owner):
     # The empty database that ran meanwhile is a stopped task now, and is given up.
     said = owner.laptop.type("nodeagent drain demo worker1")
     follow(owner, said.partition("Or, to delete that data:")[2])
-    owner.laptop.must("nodeagent drain demo worker1 && nodeagent drain demo worker1 --back")
+    wait_for_output(owner, "nodeagent drain demo worker1", "exit 0")  # after the node's next report
+    owner.laptop.must("nodeagent drain demo worker1 --back")
     assert writes.rows <= volumes.written_rows(worker)
