@@ -140,7 +140,7 @@ class _Area:
             self._draw_plain(source, second)
         elif kind == "writer":
             self.directories[f"{self.stack}-too"] = self.path
-            self.steps.append(self._deployment(f"{self.stack}-too", second))
+            self.steps += [self._deployment(f"{self.stack}-too", each) for each in SPELLINGS]
         else:
             self._occupy(kind, node, second)
             self.steps.append(self._step(self._endangering_action(), self.stack))
