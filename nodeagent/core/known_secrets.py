@@ -51,7 +51,7 @@ _COMMON_WORDS = frozenset(
     production prod development staging test testing local localhost debug info warn warning error
     password pass secret token admin root user guest example server service database data
     postgres postgresql mysql mariadb mongo redis http https
-    create update replace remove unchanged config network volume""".split()  # noqa: SIM905
+    create update replace remove unchanged config network volume""".split()  # noqa: SIM905 - compact
 )
 
 _LOWER_CASE = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)

@@ -193,7 +193,7 @@ def disk(owner):
 
 
 @pytest.fixture(scope="module")
-def stacks(owner, uploads, disk):  # noqa: ARG001
+def stacks(owner, uploads, disk):  # noqa: ARG001 - the disks are mounted first
     made = (
         Database(owner, "app", "/srv/app"),
         Database(owner, "disk", "/mnt/data/db"),

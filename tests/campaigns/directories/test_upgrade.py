@@ -42,7 +42,7 @@ def disk(worker):
 
 
 @pytest.fixture(scope="module")
-def stacks(owner, worker, disk):  # noqa: ARG001
+def stacks(owner, worker, disk):  # noqa: ARG001 - the disk is mounted first
     """Each has its name in the only backup, and has been written to since."""
     worker.sh("mkdir /mnt/vol; ln -s /mnt/vol /data")
     made = [Stack(owner, name, source) for name, source in SOURCES.items()]

@@ -50,6 +50,7 @@ def _swarm(monkeypatch):
     """Its services' logs and their diagnosis both quote LOG."""
     swarm, patch = SimulatedSwarm(), monkeypatch.setattr
     directory = ClusterDirectory(Path("demo"), LocalFiles())
+    # No node is called, so there is no shell.
     cluster = RemoteCluster(directory, (), None, swarm.clock, say, say_on_stderr)  # type: ignore[arg-type]
     for command in ("deploy", "rollback"):
         patch(f"nodeagent.commands.{command}.open_cluster", lambda *_, **__: cluster)

@@ -50,6 +50,7 @@ class Site:
         self.data.mkdir()
         self.machines = three_nodes().machines
         self.server, self.worker = self.machines["server11"], self.machines[NODE]
+        # The stand-in does not declare the whole protocol.
         self.host = replace(self.worker.host, files=Files(self, self.worker.files))  # type: ignore[arg-type]
         self.services: list[SwarmService] = []
         vars(self.server.engine).update(
