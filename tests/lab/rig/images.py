@@ -178,7 +178,8 @@ def rootfs(flavour: Flavour) -> Path:
         versions.install_engine(engine, part)
 
     recipe = [base.name, digests, inspect.getsource(versions)]
-    return stored(f"{flavour.name}-engine", recipe, build)
+    # Another lab may be running another version.
+    return stored(f"{flavour.name}-engine-{flavour.engine}", recipe, build)
 
 
 def debian_rootfs(flavour: Flavour) -> Path:
