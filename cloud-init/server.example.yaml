@@ -105,6 +105,8 @@ write_files:
     # What apt and dpkg say of a lock that another program has. apt waits by itself for dpkg's alone.
     IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by .+ process)", re.M)
     FIRST_ERROR = re.compile(r"^(?:E|ERROR|dpkg: error): .*", re.M)  # of apt, pip and dpkg
+    # https://docs.docker.com/engine/install/debian/#install-using-the-repository
+    DOCKER_REPOSITORY = "https://download.docker.com/linux"
     LOCK_PAUSE_S = 5
     ATTEMPT_TIMEOUT_S = 20
     SHORTEST_PAUSE_S = 0.5

@@ -388,8 +388,15 @@ class Log:
 
 @frozen_dataclass(kw_only=True)
 class Engine:
-    """Options of the Docker Engine."""
+    """Packages and options of the Docker Engine."""
 
+    packages: Literal["docker", "distribution"] | None = spec_key(
+        value_types.one_of("docker", "distribution"),
+        "where Docker comes from: `docker` is Docker's apt repository, and `distribution` is the "
+        "package `docker.io`. `push` switches the nodes that have the other one. If omitted, no "
+        "node is switched, a new cluster uses `docker`, and later nodes follow the servers",
+        None,
+    )
     log: Log | None = spec_key(
         Log,
         "the log driver and log rotation for containers. If omitted, Docker keeps 10 files "
