@@ -60,6 +60,10 @@ _FAILED_STATUSES = (
     "crash",
 )  # a check that requires a check with one of these is skipped
 
+# Logs explain faults that other facts show, so a check can pass without them. A check that has no
+# other subject indexes them, which raises NotKnownError.
+EXPLANATORY_SOURCES = ("consul.log", "engine.log", "units.logs")
+
 # The checks that fail on a machine that cannot communicate with the rest of its cluster.
 BROKEN_WITHOUT_CLUSTER = ("consul.*", "swarm.*", "eng.port", "eng.clusterstore", "ag.status")
 
@@ -173,8 +177,12 @@ def _run_checks(checks: Iterable[Check], facts: Facts) -> list[Result]:
 
 
 def _run_check(check: Check, facts: Facts) -> list[Result]:
-    """Return a result for each finding of a check, or a single `ok`, `unknown` or `crash`."""
+    """Return a result for each finding of a check, or a single `ok`, `unknown` or `crash`.
+
+    A check may report a fault from the facts that it has, but it passes only with all of them.
+    """
     results = []
+    facts = Facts(facts.sources, facts.unknown)  # to record what this check alone has missed
     try:
         for finding in check.judge(facts):
             results.append(Result(check, finding.severity, _with_short_cause(check, finding)))
@@ -188,6 +196,10 @@ def _run_check(check: Check, facts: Facts) -> list[Result]:
             evidence=tuple(last_lines),
         )
         return [Result(check, "crash", crash)]
+    missed = [name for name in facts.missed if name not in EXPLANATORY_SOURCES]
+    if missed and not any(result.is_fault for result in results):
+        reason = NotKnownError(missed[0], facts.unknown[missed[0]])
+        results.append(Result(check, "unknown", reason=str(reason)))
     return results or [Result(check, "ok")]
 
 

@@ -55,7 +55,6 @@ from nodeagent.shared.findings import (
 )
 from nodeagent.shared.fixes import LAPTOP, RISK_SENTENCES, Fix, Risk, loses_data, place_in, safe
 from nodeagent.shared.reports.diagnose_report import (
-    ALWAYS_SHOWN_NOTES,
     MAX_SHOWN,
     OUTCOME_LABELS,
     TASKS_CHECK,
@@ -66,6 +65,7 @@ from nodeagent.shared.reports.diagnose_report import (
     count_noun,
     finding_lines,
     first_of_each_check,
+    is_always_shown,
     judge_service,
     select_results,
 )
@@ -120,6 +120,7 @@ class _JsonVerdict:
 class _JsonResult(JsonResult):
     layer: str
     risk: str
+    code: str = ""
     look: tuple[str, ...] = ()
     service: str
     peer: str = ""
@@ -237,6 +238,7 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
     is_root_cause = (entry.id, entry.cause) == (verdict.check, verdict.cause)
     finding = Finding(
         cause=entry.cause,
+        code="not-checked" if entry.code == "not-checked" else "",
         evidence=entry.evidence,
         fix=tuple(Fix(line, _risk_of(entry)) for line in entry.fix),
         look=entry.look,
@@ -478,7 +480,7 @@ def _node_findings(
     layer_ranks = [*accumulate(ranks, min)][::-1]
     consequences = _consequences(verdict)
     for result, layer_rank in zip(verdict.results, layer_ranks, strict=True):
-        is_note = result.status == "info" and (with_notes or result.check.id in ALWAYS_SHOWN_NOTES)
+        is_note = result.status == "info" and (with_notes or is_always_shown(result))
         if not result.is_open and not is_note:
             continue
         yield ClusterFinding(

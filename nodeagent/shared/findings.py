@@ -71,6 +71,7 @@ class Facts(Mapping[str, Any]):
         """`unknown` maps each source that could not be read to the reason."""
         self.sources = dict(sources)
         self.unknown = dict(unknown)
+        self.missed: list[str] = []  # the unknown sources for which a caller got a default
 
     @overload
     def __getitem__(self, source: Fact[Value]) -> Value: ...
@@ -93,15 +94,17 @@ class Facts(Mapping[str, Any]):
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return a source's value, or `default` if it is not known."""
+        if name in self.unknown and name not in self.sources:
+            self.missed.append(name)
         return self.sources.get(name, default)
 
     def known(self, source: Fact[Value]) -> Value | None:
         """Return a source's value, or None if it is not known."""
-        return self.sources.get(source.name)
+        return cast("Value | None", self.get(source.name))
 
     def known_object(self, source: Fact[Value]) -> Value:
         """Return a source's JSON object, or {} if it is not known: read its keys with `get`."""
-        return cast("Value", self.sources.get(source.name) or {})
+        return cast("Value", self.get(source.name) or {})
 
     def is_active(self, unit: str) -> bool:
         """Whether a systemd unit is known to be active."""
@@ -158,7 +161,7 @@ class Finding:
     """
 
     cause: str  # one sentence without a full stop, at most 100 characters or so
-    code: ReasonCode = ""  # of the step's plan, where a step has caused it
+    code: ReasonCode = ""  # of the step's plan, where a step has caused it; or "not-checked"
     evidence: tuple[str, ...] = ()  # where it shows: file or command, and the value
     fix: Fixes = ()  # commands that change something
     look: tuple[str, ...] = ()  # commands that change nothing, and show more than the finding does
@@ -185,13 +188,17 @@ class Finding:
 failure = partial(Finding, severity="fail")  # something does not work
 warning = partial(Finding, severity="warn")  # the node works, but needs attention
 note = partial(Finding, severity="info")  # for information only
+# The check cannot run on this machine, and would not the next time either. It is always shown.
+not_checked = partial(note, code="not-checked")
 
 
 @frozen_dataclass
 class Check:
     """An assertion about a node: `judge` yields a finding for each violation of it.
 
-    It is skipped while a check that it `requires` has failed.
+    It is skipped while a check that it `requires` has failed. It passes only if it yields nothing
+    and all the sources that it has asked for could be read. If its subject should exist and was
+    not found, it raises NotKnownError, or its source raises HostError.
     """
 
     id: str  # `host.net.route`; its page is docs/diagnose/ID.md

@@ -30,6 +30,7 @@ from nodeagent.diagnose.consul.facts import (
     evidence_lines,
     is_consul_down,
     is_electing,
+    quorum_facts,
     recent_log_messages,
     recover_command,
     request_error,
@@ -463,7 +464,7 @@ def _are_past_vote_retries(times: Sequence[float], now: float) -> bool:
 
 def _check_elections(facts: Facts) -> Iterator[Finding]:
     """Find a server that keeps starting elections, each of which pauses the whole cluster."""
-    log = facts.known(CONSUL_LOG) or {}
+    log = facts[CONSUL_LOG] or {}
     for entry in log.get("entries", ()):
         message = entry["text"]
         times = entry.get("times", ())
@@ -531,8 +532,10 @@ def _check_gossip_udp(facts: Facts) -> Iterator[Finding]:
 
 def _check_autopilot(facts: Facts) -> Iterator[Finding]:
     """Report from Consul's autopilot: unhealthy servers, no failure tolerance, too few voters."""
-    leader_facts = facts.known(CONSUL_QUORUM) or {}
-    if "autopilot" not in leader_facts:  # as on a worker
+    if facts[SPEC].get("role") != "server":
+        return
+    leader_facts = quorum_facts(facts, "autopilot")
+    if not leader_facts:
         return
     servers = leader_facts["autopilot"]["servers"]
     tolerance = leader_facts["autopilot"]["tolerance"]

@@ -43,7 +43,7 @@ from nodeagent.machine.model import (
     service_id,
 )
 from nodeagent.machine.probes.protocol import Probes
-from nodeagent.shared.findings import Facts, Finding
+from nodeagent.shared.findings import Facts, Finding, NotKnownError
 from nodeagent.shared.fixes import LAPTOP, Fix, restarts, with_comment
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -250,6 +250,9 @@ def _parse_member(entry: JsonObject) -> MemberFacts:
     }
 
 
+SUBJECT_TIMEOUT_S = 1.0  # for an answer without which a check cannot run
+
+
 def _read_with_leader(context: Context) -> ConsulQuorumFacts:
     """Make the requests that need a leader. Without one, Consul would hold them for 7 s."""
     leader, _ = query_consul(context, "status/leader")
@@ -260,7 +263,7 @@ def _read_with_leader(context: Context) -> ConsulQuorumFacts:
     if reason == "timeout":
         return facts
     if context.spec is not None and context.spec.is_server:
-        health, _ = query_consul(context, "operator/autopilot/health")
+        health, _ = query_consul(context, "operator/autopilot/health", timeout_s=SUBJECT_TIMEOUT_S)
         if isinstance(health, dict):
             servers = [_parse_server_health(server) for server in health.get("Servers") or ()]
             facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
@@ -268,9 +271,9 @@ def _read_with_leader(context: Context) -> ConsulQuorumFacts:
         record, _ = query_consul(context, f"kv/{key}?stale")
         if isinstance(record, list) and record:
             facts["lost_servers"] = Entry.from_api(record[0]).value
-    services, reason = query_consul(context, "agent/services")
-    checks, _ = query_consul(context, "agent/checks")
-    if not reason:
+    services, reason = query_consul(context, "agent/services", timeout_s=SUBJECT_TIMEOUT_S)
+    checks, checks_reason = query_consul(context, "agent/checks", timeout_s=SUBJECT_TIMEOUT_S)
+    if not reason and not checks_reason:
         facts["services"] = _own_service_checks(services, checks or {})
         facts["containers"] = [id_ for id_ in services if id_.startswith(CONTAINER_ID_PREFIX)]
     nodes, _ = query_consul(context, f"catalog/service/{NODE_SERVICE}")
@@ -327,6 +330,17 @@ def consul_agent(facts: Facts) -> ConsulAgentFacts:
     Raises NotKnownError if it could not be queried.
     """
     return facts[CONSUL_AGENT] or {}
+
+
+def quorum_facts(facts: Facts, subject: str) -> ConsulQuorumFacts:
+    """Return the answers that need a leader; {} without one, which consul.quorum reports.
+
+    Raises NotKnownError if there is a leader, and the answer with the key `subject` is missing.
+    """
+    answers = facts[CONSUL_QUORUM]
+    if answers and subject not in answers:
+        raise NotKnownError(CONSUL_QUORUM.name, f"no answer from Consul about its {subject}")
+    return answers
 
 
 def consul_self(facts: Facts) -> ConsulSelfFacts:

@@ -13,10 +13,10 @@ from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.consul.agent import conflicting_ports, port_conflict_finding
 from nodeagent.diagnose.consul.cluster import consul_has_leader
 from nodeagent.diagnose.consul.facts import (
-    CONSUL_QUORUM,
     REQUIRES_LEADER,
     evidence_lines,
     is_consul_down,
+    quorum_facts,
 )
 from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.network.ports import LISTENERS
@@ -79,7 +79,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
 def _check_services(facts: Facts) -> Iterator[Finding]:
     """Find services of this node that the agent has not registered, or that are critical."""
     yield from step_findings(facts, "services")
-    leader_facts = facts.known(CONSUL_QUORUM) or {}
+    leader_facts = quorum_facts(facts, "services")
     for id_, state in leader_facts.get("services", {}).items():
         if state["status"] != "critical" or not state["output"]:  # or it has not run yet
             continue
@@ -185,7 +185,7 @@ def _check_registrations(facts: Facts) -> Iterator[Finding]:
             evidence=evidence_lines(reason, *complaints[1:]),
             is_persistent=True,
         )
-    leader_facts = facts.known(CONSUL_QUORUM) or {}
+    leader_facts = quorum_facts(facts, "services")
     registered = leader_facts.get("containers")
     if registered is None or not local or local["unchanged_s"] < REGISTRATION_S:
         return

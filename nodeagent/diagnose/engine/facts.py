@@ -197,6 +197,7 @@ def running_options(facts: Facts) -> Options:
 # -- API queries
 
 CALL_TIMEOUT_S = 0.6
+BUSY_ENGINE_TIMEOUT_S = 3.0  # for an Engine that has just answered another query
 # A worker's Engine refuses these, and logs an error each time.
 MANAGER_PATHS = ("/nodes", "/services", "/tasks")
 # Several sources need these, and each costs the Engine much: /info and /version start programs.
@@ -231,12 +232,29 @@ def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S)
 def try_engine_query(
     context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S, **filters: list[str]
 ) -> Any:
-    """Return the body of the Engine's answer; None on any failure, which other checks report."""
-    if filters:
-        path += f"?filters={urllib.parse.quote(json.dumps(filters))}"
+    """Return the body of the Engine's answer; None on any failure.
+
+    Use it only for details. For the subject of a check, use `query_engine_if_up`.
+    """
     with contextlib.suppress(HostError):
-        return query_engine(context, path, timeout_s)
+        return query_engine(context, _with_filters(path, filters), timeout_s)
     return None
+
+
+def query_engine_if_up(context: Context, path: str, **filters: list[str]) -> Any:
+    """Return the body of the Engine's answer; raises HostError if only this query fails.
+
+    Returns None if the Engine does not answer at all, which other checks report. For the Swarm's
+    objects, it also returns None on a worker, and without a leader.
+    """
+    simplest_path = "/nodes" if path.startswith(MANAGER_PATHS) else "/version"
+    if try_engine_query(context, simplest_path) is None:
+        return None
+    return query_engine(context, _with_filters(path, filters), BUSY_ENGINE_TIMEOUT_S)
+
+
+def _with_filters(path: str, filters: dict[str, list[str]]) -> str:
+    return f"{path}?filters={urllib.parse.quote(json.dumps(filters))}" if filters else path
 
 
 # -- The Engine's journal

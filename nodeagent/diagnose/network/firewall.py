@@ -22,7 +22,7 @@ from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.diagnose.network.peers import MAX_PEERS, known_peers
 from nodeagent.diagnose.use.network import is_self_test_failing
 from nodeagent.machine.probes.protocol import NetworkSetup, Packet
-from nodeagent.shared.findings import Check, Facts, Finding, note
+from nodeagent.shared.findings import Check, Facts, Finding, not_checked
 from nodeagent.shared.firewall import drops, rule_sets
 from nodeagent.shared.firewall.drops import INBOUND, OUTBOUND, Dropped
 from nodeagent.shared.fixes import safe
@@ -39,7 +39,7 @@ class FirewallFacts(TypedDict, total=False):
 def _check_firewall(facts: Facts) -> Iterator[Finding]:
     probed = facts.if_collected(DROPPED, FirewallFacts())
     if "error" in probed:
-        yield note(
+        yield not_checked(
             cause="not checked: the firewall's rules cannot be copied",
             evidence=(probed["error"],),
         )

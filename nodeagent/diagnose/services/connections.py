@@ -144,8 +144,6 @@ MAX_REMOTE_LOGS = 10  # services
 
 
 def _find_trouble(context: Context) -> list[Trouble]:
-    if not context.probes.is_root():
-        return []
     logs = [
         LogTail(text, container_id=container["id"])
         for container, text in context.cached(read_log_tails)

@@ -22,29 +22,44 @@ from typing import NamedTuple, TypedDict
 
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine, try_engine_query
+from nodeagent.diagnose.engine.facts import (
+    REQUIRES_ENGINE,
+    query_engine,
+    query_engine_if_up,
+    try_engine_query,
+)
 from nodeagent.diagnose.network.firewall import read_sending_tunnel
 from nodeagent.diagnose.network.peers import PEERS, Peers
 from nodeagent.diagnose.network.routes import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
 from nodeagent.diagnose.swarm.nodes import MAX_NAMES, SWARM_NODES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
-from nodeagent.machine.swarm.overlay import parse_endpoints
+from nodeagent.machine.swarm.overlay import NAMESPACES, OVERLAY_PATTERNS, parse_endpoints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.findings import Facts, Finding, failure, join_first, note, post_startup_check
+from nodeagent.shared.findings import (
+    Facts,
+    Finding,
+    failure,
+    join_first,
+    not_checked,
+    note,
+    post_startup_check,
+)
 from nodeagent.shared.fixes import restarts
 
-NAMESPACES = "/run/docker/netns"  # the Engine's; an overlay network's has a hyphen in its name
 MAX_TARGETS = 30  # that are probed: each is one node in one network
 MAX_DEEP_TARGETS = 200
 MAX_ENDPOINTS = 3  # that are tried for each target
+MAX_INSPECTED = 5  # networks, if no endpoint is found
+COMMAND_TIMEOUT_S = 4.0
 MIN_PACKET_BYTES = 500  # a size that every network carries
 PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
 HEADER_BYTES = 28  # of IP and ICMP
+NOT_EXECUTED = (126, 127)  # the exit statuses of nsenter if it cannot start the program
 _OPEN_PORT = "the provider's firewall has to let {} through between all nodes"
 _ALLOW_ESP = "a network on this node has --opt encrypted, which needs IP protocol 50 (ESP)"
 _COMPARE_ADDRESSES = "check whether two nodes have the same address in that network"
@@ -71,8 +86,10 @@ def _probe_overlays(context: Context) -> JsonObject:
     That size is 0 if no ping is answered.
     """
     probes = context.probes
-    # `stat` raises unless run as root.
-    endpoints = _remote_endpoints(context) if probes.stat(NAMESPACES) else {}
+    # `exists` raises unless run as root.
+    endpoints = _remote_endpoints(context) if context.exists(NAMESPACES) else {}
+    if not endpoints:
+        _require_no_peers(context)
     targets = sorted(endpoints)[: MAX_DEEP_TARGETS if context.is_deep else MAX_TARGETS]
     errors: list[HostError] = []
 
@@ -88,7 +105,9 @@ def _probe_overlays(context: Context) -> JsonObject:
         raise errors[0]
     if errors:
         return {}  # ping is not installed, for example
-    pinged = [name for name in targets if results.get(name)]
+    if len(results) < len(targets):
+        raise HostError("ping", "the containers on other nodes", "no answer in time")
+    pinged = [name for name in targets if results[name]]
     networks: list[JsonObject] = []
     if any(results[name]["most"] < results[name]["mtu"] for name in pinged):
         networks = try_engine_query(context, "/networks") or []
@@ -103,12 +122,30 @@ def _probe_overlays(context: Context) -> JsonObject:
     }
 
 
+def _require_no_peers(context: Context) -> None:
+    """Raise HostError if the Engine shares an overlay network with another node.
+
+    Then there are endpoints to ping, and they were not found where this module looks for them.
+    """
+    networks = query_engine_if_up(context, "/networks", driver=["overlay"]) or []
+    networks.sort(key=lambda network: not network.get("Ingress"))  # every node is in that one
+    for network in networks[:MAX_INSPECTED]:
+        # The network may have been removed meanwhile.
+        details = try_engine_query(context, f"/networks/{network['Id']}") or {}
+        if len(details.get("Peers") or ()) > 1:
+            target = f"the other nodes of network {network['Name']}"
+            raise HostError("find", target, f"no namespace in {NAMESPACES} lists them")
+
+
+def _overlay_namespaces(probes: Probes) -> list[str]:
+    return [path for each in OVERLAY_PATTERNS for path in probes.glob(f"{NAMESPACES}/{each}")]
+
+
 def _remote_endpoints(context: Context) -> dict[str, list[RemoteEndpoint]]:
     """Return the endpoints on other nodes by `NODE NETWORK`, from the Engine's tables."""
     probes = context.probes
-    namespaces = probes.glob(f"{NAMESPACES}/*")
-    overlays = [namespace for namespace in namespaces if "-" in namespace]
-    sandboxes = [namespace for namespace in namespaces if "-" not in namespace]
+    overlays = _overlay_namespaces(probes)
+    sandboxes = [path for path in probes.glob(f"{NAMESPACES}/*") if path not in overlays]
     if not context.is_deep and context.mode != "classic":
         sandboxes = [namespace for namespace in sandboxes if "_" in namespace]  # ingress_sbox, lb_…
     attachments = _local_attachments(probes, sandboxes) if overlays else {}
@@ -140,7 +177,7 @@ def _local_attachments(probes: Probes, namespaces: list[str]) -> dict[IPv4Networ
     """
     attachments = {}
     for namespace in namespaces:
-        if namespace.endswith("/default"):  # the machine's own
+        if namespace.endswith(("/default", "/overlay")):  # the machine's own, and a directory
             continue
         for link in _query_namespace(probes, namespace, "ip -j -4 address"):
             attachment = LocalAttachment(namespace, link["mtu"])
@@ -153,11 +190,15 @@ def _local_attachments(probes: Probes, namespaces: list[str]) -> dict[IPv4Networ
 def _query_namespace(probes: Probes, namespace: str, command: str) -> list[JsonObject]:
     """Run an iproute2 command in a namespace, and return its JSON output.
 
-    Returns [] if the namespace is gone; its file stays for a while.
+    Returns [] if the namespace is gone; its file stays for a while. Raises HostError if a program
+    is missing or does not answer.
     """
+    words = ("nsenter", f"--net={namespace}", *command.split())
     try:
-        output = probes.run("nsenter", f"--net={namespace}", *command.split())
-    except HostError:
+        output = probes.run(*words, timeout_s=COMMAND_TIMEOUT_S)
+    except CommandFailed as error:
+        if error.exit_status in NOT_EXECUTED:
+            raise
         return []
     return list(json_text.parse(output or "[]"))
 
@@ -205,7 +246,7 @@ def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bo
     data_bytes = size - HEADER_BYTES
     ping = f"ping -nq -c 1 -i 0.3 -w 1 -M want -s {data_bytes} {endpoint.address} || [ $? = 1 ]"
     net_option = f"--net={endpoint.attachment.namespace}"
-    report = probes.run("nsenter", net_option, "sh", "-c", ping, timeout_s=4)
+    report = probes.run("nsenter", net_option, "sh", "-c", ping, timeout_s=COMMAND_TIMEOUT_S)
     return ", 0 received" not in report
 
 
@@ -221,7 +262,7 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
         return
     overlay = facts[OVERLAY]
     if not overlay:
-        yield note(
+        yield not_checked(
             cause="not checked: whether containers reach those on other nodes",
             look=("nodeagent diagnose --deep",),
         )
@@ -314,7 +355,7 @@ def _unknown_tasks(context: Context) -> list[UnknownTask]:
     began_before = context.probes.clock()["now"] - KNOWN_AFTER_S
     names = {each.id: each.name for each in map(SwarmService, _query_engine(context, "/services"))}
     # The name of each namespace ends with the beginning of a network's id.
-    ids_here = tuple(path.rpartition("-")[2] for path in context.probes.glob(f"{NAMESPACES}/*-*"))
+    ids_here = tuple(path.rpartition("-")[2] for path in _overlay_namespaces(context.probes))
     known_addresses = cache(partial(_known_addresses, context))
     unknown = []
     for task in map(SwarmTask, _query_engine(context, f"/tasks?filters={_DESIRED_RUNNING}")):

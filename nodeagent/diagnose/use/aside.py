@@ -19,7 +19,7 @@ from nodeagent.diagnose.baseline.baseline import (
 )
 from nodeagent.diagnose.collect import CLOCK, SPEC, Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
-from nodeagent.diagnose.engine.facts import try_engine_query
+from nodeagent.diagnose.engine.facts import query_engine_if_up
 from nodeagent.diagnose.use.containers import CONTAINERS, JUST_EXITED_S
 from nodeagent.machine.model import Entry, short_hostname
 from nodeagent.machine.swarm.services import SwarmService
@@ -71,7 +71,7 @@ def _out_of_service(context: Context) -> list[OutOfService]:
             is_requested = DrainRequest.parse(read_consul_key(context, keys.drain_request(node)))
             how = REQUESTED if is_requested and availability == "drain" else availability
             add("node", node, how, since, is_new=is_own and since > baseline.at)
-    for service in map(SwarmService, try_engine_query(context, "/services") or ()):
+    for service in map(SwarmService, query_engine_if_up(context, "/services") or ()):
         before = SwarmService.with_spec(service.previous)
         if service.is_replicated and not service.replicas and before.replicas:
             add("service", service.name, str(before.replicas), service.updated_at, is_new=False)

@@ -18,6 +18,7 @@ from nodeagent.diagnose.engine.facts import (
     REQUIRES_ENGINE,
     innermost_error,
     query_engine,
+    query_engine_if_up,
     try_engine_query,
 )
 from nodeagent.diagnose.services.failures import on_node
@@ -55,7 +56,7 @@ def _container_facts(context: Context) -> list[ContainerFacts]:
     baseline_items = context.cached(find_baseline).snapshot.get("container", {})
     stored = context.cached(read_containers)
     listed = (
-        try_engine_query(context, "/containers/json", health=["starting", "unhealthy"])
+        query_engine_if_up(context, "/containers/json", health=["starting", "unhealthy"])
         if stored
         else None
     )
@@ -124,7 +125,7 @@ def _lingering_tasks(context: Context) -> list[list[str]]:
     """On a manager, return the node and container of each task that should have stopped by now."""
     now = context.probes.clock()["now"]
     late = []
-    for task in map(SwarmTask, context.cached(list_tasks)):
+    for task in map(SwarmTask, query_engine_if_up(context, "/tasks") or ()):
         limit_s = (task.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S) + STOP_MARGIN_S
         if not task.is_wanted and task.state == "running" and now - task.updated_at > limit_s:
             late.append(task)

@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import TypedDict
 
-from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.engine.facts import (
+    INFO,
     REQUIRES_ENGINE,
     engine_log,
     read_engine_info,
@@ -27,6 +27,7 @@ from nodeagent.shared.findings import (
     Facts,
     Finding,
     join_first,
+    note,
     post_startup_check,
 )
 
@@ -54,8 +55,8 @@ class ImageDamage(TypedDict):
 
 
 def _find_damage(context: Context) -> list[ImageDamage]:
-    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
-        return []
+    if not context.probes.is_root():
+        raise PermissionError(1, "", "the Engine's images")
     info = context.cached(read_engine_info)
     if info.get("driver") != "overlay2":
         return []
@@ -133,6 +134,9 @@ DAMAGED_IMAGES = FactSource("engine.layers", _find_damage, is_slow=True)
 
 def _check_layers(facts: Facts) -> Iterator[Finding]:
     """Report damaged images: a failure if the Engine has failed to mount one, else a warning."""
+    driver = facts[INFO].get("driver", "overlay2")
+    if driver != "overlay2":
+        yield note(cause=f"not checked: the layers of images in the storage driver {driver}")
     for damage in facts.if_collected(DAMAGED_IMAGES, []):
         errors = [line for line in engine_log(facts)["lines"] if _FAILED_MOUNT.search(line)]
         images = sorted(damage["images"], key=lambda image: not image["tags"])

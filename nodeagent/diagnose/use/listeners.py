@@ -14,7 +14,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.engine.data_root import container_directory, running_containers
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, try_engine_query
+from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine_if_up, try_engine_query
 from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.linux.proc_net import LISTENING_STATES, Socket, parse_listeners
@@ -60,7 +60,7 @@ class DeadPort(TypedDict):
 
 
 def _find_dead_ports(context: Context) -> list[DeadPort]:
-    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
+    if not context.is_active(paths.ENGINE_UNIT):
         return []
     containers = [
         container
@@ -143,7 +143,7 @@ def _ingress_targets(context: Context, container: StoredContainer) -> dict[Targe
 
 def _read_ingress(context: Context) -> JsonObject:
     """Return the network `ingress` with its services, which workers know too."""
-    return try_engine_query(context, "/networks/ingress?verbose=true") or {}
+    return query_engine_if_up(context, "/networks/ingress?verbose=true") or {}
 
 
 def read_listeners(context: Context, pid: int, protocol: str) -> list[Socket]:

@@ -91,7 +91,7 @@ class _Backlog(NamedTuple):
 
 def _find_stalled_logs(context: Context) -> list[StalledLog]:
     """This waits only while some container has a backlog that does not move."""
-    containers = running_containers(context) if context.probes.is_root() else []
+    containers = running_containers(context)
     first = _read_backlogs(context, containers)
     blocked = {id_ for id_, backlog in first.items() if backlog.unread_bytes}
     queued = {id_ for id_, backlog in first.items() if backlog.unsent_bytes}

@@ -178,7 +178,7 @@ def _containers_with_mounts(context: Context) -> list[tuple[StoredContainer, lis
     A target that the kernel does not list is behind a link, which would resolve on this machine.
     """
     found = []
-    for container in running_containers(context) if context.probes.is_root() else ():
+    for container in running_containers(context):
         with contextlib.suppress(HostError):  # it has just exited
             table = parse_mount_table(context.read_text(f"/proc/{container['pid']}/mounts"))
             targets = {*container["mounts"], *container["written"]}

@@ -30,7 +30,7 @@ from nodeagent.shared.findings import (
     Facts,
     Finding,
     failure,
-    note,
+    not_checked,
     post_startup_check,
     warning,
 )
@@ -71,7 +71,7 @@ class BrokenProgram(TypedDict):
 
 
 class ContainerStart(TypedDict, total=False):
-    """A `ContainerRun`; empty without root, or while the Engine is down."""
+    """A `ContainerRun`; empty while the Engine is down."""
 
     stage: str
     status: int
@@ -82,6 +82,8 @@ class ContainerStart(TypedDict, total=False):
 
 
 def _start_container(context: Context) -> ContainerStart:
+    if not context.probes.is_root():
+        raise PermissionError(1, "", "whether containers start")
     run = context.probes.run_container(START_TIMEOUT_S)
     if run is None:
         return {}
@@ -267,7 +269,9 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
     # An authorization plugin, or an Engine that wants an image.
     is_refused = status in (403, 404) or "invalid reference format" in error
     if (is_refused or _PROBE_UNSUITABLE.search(error)) and not _FAULT_OF_NODE.search(error):
-        return note(cause="whether containers start is not known: the test container is refused")
+        return not_checked(
+            cause="whether containers start is not known: the test container is refused"
+        )
     return failure(
         cause=f"{NO_START}: {innermost_error(error)}",
         look=(READ_LOGS,),

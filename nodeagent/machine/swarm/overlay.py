@@ -19,7 +19,6 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.client import EngineSocket
-from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 
@@ -103,7 +102,10 @@ def parse_endpoints(network: JsonObject) -> OverlayEndpoints:
 # Each overlay network has a network namespace. None is kept open: it would outlive its network, and
 # hold on to the VXLAN id that the next network needs.
 
-NAMESPACES = Path("/run/docker/netns")  # an overlay network's is named NUMBER-ID_PREFIX
+NAMESPACES = Path("/run/docker/netns")
+# An overlay network's namespace is named NUMBER-ID_PREFIX, and from Engine 29.10 on overlay/0-ID
+# (https://github.com/moby/moby/commit/06833726c4). No other namespace has a hyphen in its name.
+OVERLAY_PATTERNS = ("*-*", "overlay/*-*")
 TIMEOUT_S = 3.0
 MAX_BYTES = 1 << 16  # that the kernel sends at once
 
@@ -144,7 +146,9 @@ class KernelOverlays:
             self._events.bind((0, RTMGRP_NEIGH))
 
     def names(self) -> list[str]:
-        names = [name for name in LocalFiles().names(NAMESPACES) if "-" in name]
+        with _host_errors("list", str(NAMESPACES)):
+            found = [path for pattern in OVERLAY_PATTERNS for path in NAMESPACES.glob(pattern)]
+        names = sorted(str(path.relative_to(NAMESPACES)) for path in found)
         self._network_ids = {name: id_ for name, id_ in self._network_ids.items() if name in names}
         return names
 

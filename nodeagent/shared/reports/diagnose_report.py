@@ -170,7 +170,7 @@ def as_text(
     for result in results[:max_shown]:
         has_heading = not _is_in_headline(result, verdict)
         lines += finding_lines(result, terminal, fix_location=fix_location, has_heading=has_heading)
-    notes = [] if is_all else [each for each in verdict.results if _is_always_shown(each)]
+    notes = [] if is_all else [each for each in verdict.results if is_always_shown(each)]
     shown_notes = first_of_each_check(notes, lambda each: each.check)
     for result in shown_notes:
         lines += finding_lines(result, terminal, fix_location=fix_location, has_page=False)
@@ -190,8 +190,11 @@ def as_text(
     return "\n".join(lines) + "\n"
 
 
-def _is_always_shown(result: Result) -> bool:
-    return result.status == "info" and result.check.id in ALWAYS_SHOWN_NOTES
+def is_always_shown(result: Result) -> bool:
+    """Whether this is a note that is shown without --all."""
+    if result.status != "info" or result.finding is None:
+        return False
+    return result.check.id in ALWAYS_SHOWN_NOTES or result.finding.code == "not-checked"
 
 
 def first_of_each_check(notes: Sequence[Note], check_of: Callable[[Note], Check]) -> list[Note]:

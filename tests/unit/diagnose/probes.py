@@ -77,7 +77,8 @@ class FakeProbes:
         return self.boltdb_errors.get(path, "")
 
     def glob(self, pattern: str) -> tuple[str, ...]:
-        paths = {*self.files, *self.stats}
+        depth = pattern.count("/")  # a wildcard does not match a slash
+        paths = [path for path in {*self.files, *self.stats} if path.count("/") == depth]
         return tuple(sorted(path for path in paths if fnmatch.fnmatchcase(path, pattern)))
 
     def stat(self, path: str) -> Stat | None:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+import urllib.parse
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.diagnose.swarm.overlay import MAX_TARGETS, NAMESPACES, _probe_overlays
-from nodeagent.machine.probes.protocol import COMMAND_TIMEOUT_S, Stat
+from nodeagent.machine.probes.protocol import COMMAND_TIMEOUT_S, HttpResponse, Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 NODE = "10.10.6.21"
@@ -46,6 +48,8 @@ class FakeNetwork(FakeProbes):
 
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         found = re.match(r"ping .* -s (\d+) (\S+) ", command[-1])
+        if command[0] == "nsenter" and command[1].endswith("0a0a0a0a0a0a"):
+            raise CommandFailed("nsenter", 1, "reassociate to namespace 'ns/net' failed")
         if found is None:
             return super().run(*command, timeout_s=timeout_s)
         assert command[1].endswith(("_sbox", "lb_0du7vxlyj")), "a container may have a firewall"
@@ -74,7 +78,7 @@ def fake_network(
     gone = {f"{NAMESPACES}/0a0a0a0a0a0a": ""}
     return FakeNetwork(
         files={f"{NAMESPACES}/{namespace}": "" for namespace in (*OWN_ENDS, *node_by_end)} | gone,
-        stats={NAMESPACES: Stat(0o755, 0, 0, 0, is_directory=True)},
+        stats={str(NAMESPACES): Stat(0o755, 0, 0, 0, is_directory=True)},
         commands=commands,
         connections={
             (node, 7946): "connected" for ends in node_by_end.values() for node in ends.values()
@@ -104,6 +108,46 @@ def test_pings_find_the_biggest_packet_that_each_network_carries(
 ) -> None:
     nodes = [{"node": NODE, "address": end, "mtu": 1450, "most": most[end]} for end in most]
     assert overlay_facts(fake_network(**values)) == {**NO_PINGS, "nodes": nodes}
+
+
+@pytest.mark.parametrize("is_deep", [False, True])
+def test_the_namespaces_of_engine_29_10_are_found(is_deep: bool) -> None:
+    probes = fake_network({"overlay/0-he2tvbjnacp5w1xq3kzr8m7dy": {"10.0.0.3": NODE}})
+    probes.stats[f"{NAMESPACES}/overlay"] = Stat(0o755, 0, 0, 0, is_directory=True)
+    [pinged] = overlay_facts(probes, is_deep=is_deep)["nodes"]
+    assert (pinged["address"], pinged["most"]) == ("10.0.0.3", 1450)
+
+
+def with_engine(probes: FakeNetwork, peers: int) -> FakeNetwork:
+    """Give the node an Engine whose network `ingress` has this many nodes."""
+    probes.commands["systemctl", "show"] = "Id=docker.service\nActiveState=active"
+    network = {"Id": "he2", "Name": "ingress", "Ingress": True}
+    overlays = urllib.parse.quote(json.dumps({"driver": ["overlay"]}))
+    bodies = {
+        "/version": {},
+        f"/networks?filters={overlays}": [network],
+        "/networks/he2": {**network, "Peers": [{"IP": NODE}] * peers},
+    }
+    probes.answers = {SOCKET + path: HttpResponse(200, {}, body) for path, body in bodies.items()}
+    return probes
+
+
+def test_namespaces_in_an_unknown_place_do_not_pass_for_a_healthy_network() -> None:
+    probes = fake_network({"elsewhere/0-he2tvbjnac": {"10.0.0.3": NODE}})
+    with pytest.raises(HostError, match="find the other nodes of network ingress"):
+        overlay_facts(with_engine(probes, peers=2))
+    assert overlay_facts(with_engine(probes, peers=1)) == NO_PINGS, "it is the only node"
+
+
+def test_a_missing_program_does_not_pass_for_a_namespace_that_is_gone() -> None:
+    class NoBridge(FakeNetwork):
+        def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+            if "bridge" in command:
+                raise CommandFailed("nsenter", 127, "nsenter: failed to execute bridge")
+            return super().run(*command, timeout_s=timeout_s)
+
+    with pytest.raises(HostError, match="failed to execute bridge"):
+        overlay_facts(NoBridge(**vars(fake_network())))
 
 
 @pytest.mark.parametrize("options", [{}, {"encrypted": ""}])
