@@ -41,7 +41,7 @@ def test_a_restored_swarm_gets_nothing_that_a_new_one_gets(lab: Lab, flavour: st
     manager.restore(backup)
 
     machine.sh(f"docker run --network inner {SLEEPER}", timeout_s=60)
-    links = machine.sh("for each in /run/docker/netns/1-*; do nsenter -n$each ip -d link; done")
+    links = machine.sh("find /run/docker/netns -name '*-*' -exec nsenter -n{} ip -d link ';'")
     ports = {text.split()[0] for text in links.split("dstport")[1:]}
     assert {"ports": ports, **manager.networks()} == {"ports": {"7789"}, **networks}
     swarm = manager.tools.swarm_contents()["swarm"]

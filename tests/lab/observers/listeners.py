@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.core import port_numbers
-from tests.lab.rig import images
+from tests.lab.rig import images, versions
 from tests.lab.rig.lab import Machine
 
 # All that listens, and on which address: "*" is any, "-" none but the machine itself.
@@ -12,7 +12,6 @@ ON_ALL_NODES = {
     ("udp", "-", 53, "systemd-resolve"),
     ("tcp", "*", 5355, "systemd-resolve"),  # LLMNR; the distribution's
     ("udp", "*", 5355, "systemd-resolve"),
-    ("tcp", "-", 0, "containerd"),  # a port of the kernel's choice
     ("tcp", "-", 8500, "consul"),
     ("tcp", "-", 8600, "consul"),
     ("udp", "-", 8600, "consul"),
@@ -22,6 +21,8 @@ ON_ALL_NODES = {
     ("udp", "cluster", 7946, "dockerd"),
     ("udp", "*", 4789, ""),  # the kernel's VXLAN
 }
+if versions.engine() is None:  # Docker's own packages turn containerd's CRI off
+    ON_ALL_NODES.add(("tcp", "-", 0, "containerd"))  # a port of the kernel's choice
 LISTENERS = {
     "worker": ON_ALL_NODES,
     "server": ON_ALL_NODES

@@ -122,7 +122,7 @@ def connect(server: Machine, worker: Machine) -> Pair:
     listeners = f"nsenter -n -t {pid} ss -Hltn 'sport = :7'"
     wait_until(lambda: worker.sh(listeners) or Waiting("nobody"), 30, "the echo to listen")
     start_in(server, "web", "client", "python3", "-c", CLIENT, db["IPAddress"])
-    space = server.sh(f"ls /run/docker/netns/*-{db['NetworkID'][:8]}*")
+    space = server.sh(f"find /run/docker/netns -name '*-{db['NetworkID'][:8]}*'")
     version = server.sh("docker version -f '{{.Server.Version}}'")
     print(f"Engine {version}")
     return Pair(server, worker, space, db["MacAddress"], loses_fdb_entries(version))

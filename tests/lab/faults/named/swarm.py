@@ -21,7 +21,7 @@ def sh(script: str) -> Act:
 #: The kernel caches for ten minutes where an earlier fault had a smaller MTU, and sends pieces.
 FORGET_NARROW_WAYS = """
 ip route flush cache
-for space in /run/docker/netns/*; do nsenter --net=$space ip route flush cache || :; done
+find /run/docker/netns -type f -exec nsenter --net={} ip route flush cache ';'
 """
 
 
