@@ -289,6 +289,10 @@ def option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
         message = "iptables is false, so containers reach no other network, and published ports "
         message += "of services do not answer"
         yield "iptables", message, "remove it, unless you write those rules yourself"
+    if options.get("firewall-backend") == "nftables":  # moby `checkIPv4Forwarding`
+        message = "firewall-backend is nftables, so Docker does not start after a reboot unless IP "
+        message += "forwarding is on"
+        yield "firewall-backend", message, "set net.ipv4.ip_forward=1 in /etc/sysctl.d on each node"
     if options.get("bridge") == "none":
         message = "bridge is none, so `docker run` and `docker build` have no network by default"
         yield "bridge", message, "remove it, unless every container names its network"

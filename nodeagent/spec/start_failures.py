@@ -32,9 +32,11 @@ from nodeagent.spec.engine_options import closest_match
 INCOMPATIBLE_WITH_SWARM = ("live-restore", *CLUSTER_STORE_OPTIONS)
 
 # An Engine whose firewall is nftables can be in a native Swarm from this version on, if this
-# feature is on (moby daemon/config/config_linux.go, `IsSwarmCompatible`).
+# feature is on (moby daemon/config/config_linux.go, `IsSwarmCompatible`). nodeagent's port filter
+# and metadata block work with either firewall.
 SWARM_NFTABLES = "swarm-nftables"
 SWARM_NFTABLES_SINCE = (29, 6)
+SWARM_NFTABLES_BY_DEFAULT_SINCE = (29, 10)  # moby 228a24afd1
 
 LOG_DRIVERS = (  # moby daemon/logdrivers_linux.go; any other name may be a plugin's
     "json-file",
@@ -130,6 +132,8 @@ def has_swarm_incompatible_firewall(options: Options, flags: FlagValues, build: 
         return False
     if _effective_value("iptables", options, flags) in (False, "false"):
         return False  # the Engine creates no rules at all
+    if major_minor(build) >= SWARM_NFTABLES_BY_DEFAULT_SINCE:
+        return False
     is_on = has_feature(options, SWARM_NFTABLES)
     for feature in flags.get("features", ()):
         is_on |= feature in (SWARM_NFTABLES, f"{SWARM_NFTABLES}=true")

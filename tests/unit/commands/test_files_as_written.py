@@ -143,9 +143,20 @@ def test_what_breaks_an_engine_is_said_to_a_person_and_still_read_by_a_node(
         (HEAD.replace("10.10.0.0/16", "10.10.0.11").replace("servers: 3", "servers: 1"), []),
         (f"{OPTIONS} {{dns: [1.1.1.1]}}", ["c.yaml:6: engine.options: dns"]),
         (f"{OPTIONS} {{dns: [169.254.53.53, 1.1.1.1]}}", []),
+        (
+            f"{OPTIONS} {{firewall-backend: nftables}}",
+            ["c.yaml:6: engine.options: firewall-backend"],
+        ),
         (f"{OPTIONS} {{log-driver: json-file}}", ["c.yaml:6: engine.options: log-driver"]),
     ],
-    ids=["one-address-for-all", "one-server", "own-dns", "our-dns-first", "no-rotation"],
+    ids=[
+        "one-address-for-all",
+        "one-server",
+        "own-dns",
+        "our-dns-first",
+        "nftables",
+        "no-rotation",
+    ],
 )
 def test_what_seldom_works_is_a_warning(
     text: str, warnings: list[str], caplog: pytest.LogCaptureFixture

@@ -1305,6 +1305,8 @@ WITH_SWARM = {**NFTABLES, "features": {"swarm-nftables": True}}
         pytest.param("29.6.0", WITH_SWARM, (), False, id="with-the-feature"),
         pytest.param("29.6.0", NFTABLES, ("--feature=swarm-nftables",), False, id="and-by-a-flag"),
         pytest.param("29.6.0", NFTABLES, (), True, id="without-the-feature"),
+        pytest.param("29.9.0", NFTABLES, (), True, id="the-last-that-needs-the-feature"),
+        pytest.param("29.10.0", NFTABLES, (), False, id="without-needing-the-feature"),
         pytest.param("29.6.0", {"firewall-backend": "iptables"}, (), False, id="iptables"),
     ],
 )
