@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint test test-unit test-core journeys campaign bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples lock golden clean
+.PHONY: help venv lint test test-unit test-core journeys campaign bench tried tried-gate demo demo-down enter pictures dist docs schema reference diagnose-docs examples lock golden clean
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r name what; do \
@@ -54,6 +54,10 @@ bench: venv  ## measure: docs/benchmarks.md (needs root; 50 minutes, or less: ma
 
 tried: venv  ## docs/tested-versions.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
 	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py tests/campaigns/rented_machines
+
+tried-gate: venv  ## the gate on the programs of tests/lab/rig/versions.py, for docs/tested-versions.md (needs root)
+	.ci/run
+	NODEAGENT_TRIED=gate $(BIN)/pytest -m '' -n 0 tests/journeys/engines -k trixie
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)
 	$(BIN)/python -m tests.lab.clusters.demo

@@ -8,6 +8,8 @@ from contextlib import AbstractContextManager
 import pytest
 
 from nodeagent.core import paths
+from nodeagent.core.quantities import version_numbers
+from tests.lab.bench import tried_versions
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import STARTS
 from tests.lab.rig.flavours import FLAVOURS
@@ -33,3 +35,6 @@ def test_a_stock_machine_becomes_a_node_with_one_start_of_its_engine(
         assert int(machine.sh(STARTS)) == 1, "it has waited for its options"
         engine = cluster.status(machine)["steps"]["engine"]["sentence"]
         assert engine.startswith(f"Docker Engine {FLAVOURS[flavour].engine}")
+        is_recent = version_numbers(FLAVOURS[flavour].engine) >= (29,)
+        assert tried_versions.image_store(machine) == ("containerd" if is_recent else "classic")
+        tried_versions.note_gate(machine)

@@ -18,13 +18,21 @@ from tests.lab.rig.lab import Machine
 
 RESULTS = cluster.PROJECT / "docs/tried.json"
 SETUP_RESULTS = cluster.PROJECT / "docs/tried-setups.json"
+GATE_RESULTS = cluster.PROJECT / "docs/tried-gate.json"
 PAGE = cluster.PROJECT / "docs/tested-versions.md"
 IS_WRITING = os.environ.get("NODEAGENT_TRIED") == "write"  # as in `make tried`
+HAS_GATE_PASSED = os.environ.get("NODEAGENT_TRIED") == "gate"  # as in `make tried-gate`
 HEAD = (
     "# Tested versions\n\n"
     "The table shows which distributions and which versions of Docker and Consul nodeagent has "
     "been tested with, and when. In each test, a new machine became a ready node from its "
     "user-data alone, and then went through a change of Docker's options and a reboot.\n"
+)
+GATE_HEAD = (
+    "## The whole test suite\n\n"
+    "Every commit passes the whole test suite on Debian's packages. The suite has also passed with "
+    "the following versions on its Debian 13 machines. Docker ran with Debian's containerd, and "
+    "was not installed from Docker's packages.\n"
 )
 SETUPS_HEAD = (
     "## Rented machines\n\n"
@@ -94,11 +102,25 @@ def note(machine: Machine) -> None:
     if not IS_WRITING:
         return
     system = machine.sh('. /etc/os-release; echo "$PRETTY_NAME"')
-    engine = machine.sh("docker version --format '{{.Server.Version}}'").partition("+")[0]
+    engine = _engine_version(machine)
     consul = images.CONSUL_VERSION  # Consul's API leaves out a suffix such as -dev
     table = _load(RESULTS)
     table.setdefault(f"{system}, Engine {engine}", {})[consul] = _day_and_commit()
     _save(RESULTS, table)
+
+
+def note_gate(machine: Machine) -> None:
+    """Like `note`, in a run that follows a gate which has passed on the same programs."""
+    if not HAS_GATE_PASSED:
+        return
+    versions = f"{_engine_version(machine)} | {image_store(machine)} | {images.CONSUL_VERSION}"
+    _save(GATE_RESULTS, {**_load(GATE_RESULTS), versions: _day_and_commit()})
+
+
+def image_store(machine: Machine) -> str:
+    """Return where a machine's Engine keeps images: `containerd` or `classic`."""
+    status = machine.sh("docker info --format '{{.DriverStatus}}'")
+    return "containerd" if "io.containerd.snapshotter" in status else "classic"
 
 
 def note_setup(name: str) -> None:
@@ -111,8 +133,13 @@ def note_setup(name: str) -> None:
 
 def page() -> str:
     """The text of docs/tested-versions.md, for the recorded results."""
-    parts = [_versions(_load(RESULTS)), _setups(_load(SETUP_RESULTS)), WORKFLOW, TAIL]
-    return "\n\n".join(parts) + "\n"
+    versions, gates = _versions(_load(RESULTS)), _gates(_load(GATE_RESULTS))
+    parts = [versions, gates, _setups(_load(SETUP_RESULTS)), WORKFLOW, TAIL]
+    return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _engine_version(machine: Machine) -> str:
+    return machine.sh("docker version --format '{{.Server.Version}}'").partition("+")[0]
 
 
 def _day_and_commit() -> str:
@@ -135,6 +162,15 @@ def _save(path: Path, results: Mapping[str, object]) -> None:
 def _cell(result: str) -> str:
     day = result.partition(" ")[0]
     return f"passed on {day}" if day else "not tested"
+
+
+def _gates(results: Mapping[str, str]) -> str:
+    if not results:
+        return ""
+    lines = [GATE_HEAD, "| Docker | image store | Consul | result |", "|---|---|---|---|"]
+    lines += [f"| {row} | {_cell(results[row])} |" for row in sorted(results, key=_numbers)]
+    lines.append("\n`make tried-gate` adds a row, and [its commit](tried-gate.json).")
+    return "\n".join(lines)
 
 
 def _setups(results: Mapping[str, str]) -> str:
