@@ -38,7 +38,7 @@ from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay
 from nodeagent.diagnose.units import facts as units_facts
 from nodeagent.diagnose.units import units
-from nodeagent.diagnose.use import aside, images, listeners, logs, mounts, names, start
+from nodeagent.diagnose.use import aside, images, ingress, listeners, logs, mounts, names, start
 from nodeagent.diagnose.use import containers as use_containers
 from nodeagent.diagnose.use import disks as use_disks
 from nodeagent.diagnose.use import network as use_network
@@ -126,6 +126,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     names.NAMES,
     use_ports.PORTS,
     use_ports.FROM_OUTSIDE,
+    ingress.UNPUBLISHED,
     logs.LOG_LISTENERS,
     logs.DEFAULT_LOG_ERROR,
     logs.STALLED_LOGS,

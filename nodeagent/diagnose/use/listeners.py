@@ -33,7 +33,7 @@ STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set 
 MAX_CONTAINERS = 100
 MAX_REPORTED = 10  # containers
 FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on is a client's
-_INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
+INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
 
 
 class TargetPort(NamedTuple):
@@ -136,7 +136,7 @@ def _ingress_targets(context: Context, container: StoredContainer) -> dict[Targe
     targets: dict[TargetPort, list[int]] = {}
     if "ingress" in container["networks"]:
         service = nested_object(context.cached(_read_ingress), "Services", container["service"])
-        for port, published in _INGRESS_PORT.findall(" ".join(service.get("Ports") or ())):
+        for port, published in INGRESS_PORT.findall(" ".join(service.get("Ports") or ())):
             targets.setdefault(TargetPort(int(port), "", "ingress"), []).append(int(published))
     return targets
 

@@ -22,6 +22,7 @@ from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE
 from nodeagent.diagnose.network import rules
 from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.diagnose.use.containers import CONTAINERS
+from nodeagent.diagnose.use.ingress import unpublished_findings
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 JUST_STARTED_S = 20.0  # its program may not listen yet
@@ -68,6 +69,7 @@ FROM_OUTSIDE = FactSource("try.outside", _probe_from_outside, is_slow=True)
 
 def _check_ports(facts: Facts) -> Iterator[Finding]:
     """Report published ports that no longer answer, from this machine or from outside."""
+    yield from unpublished_findings(facts)
     now = facts[CLOCK]["now"]
     running = {container_title(each): each for each in facts.if_collected(CONTAINERS, [])}
     failed = failed_probes(facts, PORTS)

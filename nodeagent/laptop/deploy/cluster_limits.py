@@ -14,6 +14,7 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.refusal import Refusal
 from nodeagent.laptop.deploy.specs import NetworkSpec, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.taken_ports import refuse_taken_ports
 from nodeagent.laptop.deploy.translate.ports import node_port_user
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, parse_constraints
@@ -44,6 +45,7 @@ def refuse_limits(
         yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()))
         yield from _refuse_other_platform(wanted, seen)
         yield from _refuse_nodes_ports(wanted, seen)
+    yield from refuse_taken_ports(stack, seen.swarm, seen.taken_ports)
     present = _by_network(seen.swarm.services, seen)
     planned = _by_network([each.service for each in stack.services], seen)
     for network in stack.networks:
@@ -96,7 +98,7 @@ def _is_older(node: SwarmNode, engine: str) -> bool:
 
 
 def _refuse_nodes_ports(wanted: ServiceSpec, seen: Observation) -> Iterator[Refusal]:
-    """A published port takes the node's own: Docker's rules come before any listener."""
+    """A published port would take the node's own, or fail to be published beside it."""
     for port in wanted.service.ports:
         purpose = node_port_user(port.published, port.protocol, seen.engine.consul_offset)
         if port.published in seen.ssh_ports and port.protocol == "tcp":

@@ -10,7 +10,8 @@ from nodeagent.laptop.deploy import fields, images
 from nodeagent.laptop.deploy.directories import mounted_paths
 from nodeagent.laptop.deploy.images import Image
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings
+from nodeagent.laptop.deploy.taken_ports import nodes_at_risk
+from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings, TakenPorts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
@@ -32,6 +33,7 @@ class Observation:
     images: Mapping[str, Image] = field(default_factory=dict)  # by the service's name
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # the user's, by registry
     ssh_ports: Sequence[int] = ()  # of the nodes
+    taken_ports: Mapping[str, TakenPorts] = field(default_factory=dict)  # by the node's name
     about: Sequence[str] = ()  # the stacks and services whose tasks a listing has to contain
 
     @property
@@ -67,6 +69,7 @@ def observe(
     present = [service for service in services if service.id]
     network_ids = {network.network_id for service in present for network in service.networks}
     engine = target.read_engine(sorted(network_ids))
+    at_risk = nodes_at_risk(stack, swarm)
     return Observation(
         locations=locations,
         server=target.server.name,
@@ -76,6 +79,7 @@ def observe(
         images=chosen,
         logins=logins,
         ssh_ports=sorted({*engine.ssh_ports, *target.login_ports()}),
+        taken_ports=target.read_taken_ports(at_risk) if at_risk else {},
         about=about,
     )
 

@@ -28,6 +28,7 @@ RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py
 _REGISTRY_TIMEOUT_S = 20
 _BATCH_S = 5  # far less than a lock outlasts its confirmation
 _SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
+_LISTENER = re.compile(r'(?m)^(tcp|udp) +\S+ +\d+ +\d+ +\S+:(\d+) [^"\n]*(?:"([^"]*)")?')  # of ss
 # The Engine has one status for most errors of a registry. These are Go's words for a failure of the
 # network, and the statuses of a server that is out of order; anything else is a refusal.
 _NO_ANSWER = re.compile(
@@ -69,6 +70,22 @@ def engine_facts(network_ids: "list[str]") -> "dict[str, Any]":
         "consul_offset": int(read_text(paths.CONSUL_OFFSET_FILE).strip() or 0),
         "subnet_size": swarm.get("SubnetSize") or 24,
     }
+
+
+def taken_ports() -> "dict[str, Any]":
+    """Return the fields of `TakenPorts`."""
+    holders = {}
+    for protocol, port, program in _LISTENER.findall(output_of("ss", "-Hlntup")):
+        if program not in ("dockerd", "docker-proxy"):
+            holders[f"{port}/{protocol}"] = program or "the kernel"
+    for container in ask_engine("/containers/json"):
+        if "com.docker.swarm.task.id" in (container.get("Labels") or {}):
+            continue
+        name = container["Names"][0].lstrip("/")
+        for each in container.get("Ports") or ():
+            if each.get("PublicPort"):
+                holders[f"{each['PublicPort']}/{each['Type']}"] = f"container {name}"
+    return {"holders": holders}
 
 
 def ask_registries(logins: "dict[str, str]") -> "dict[str, Any]":

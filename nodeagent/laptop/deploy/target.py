@@ -192,6 +192,13 @@ class NodeListings:
 
 
 @frozen_dataclass
+class TakenPorts:
+    """The ports of a node that are in use, other than by the Swarm's services."""
+
+    holders: Mapping[str, str]  # a program or a container, by `80/tcp`
+
+
+@frozen_dataclass
 class _RegistryAnswers:
     answers: Mapping[str, RegistryAnswer]
 
@@ -261,6 +268,11 @@ class DeployTarget:
             return script_for(data_on_node.examine_images, own)
 
         return self._read_each(nodes, script, NodeImages, max(timeout_s, COMMAND_TIMEOUT_S))
+
+    def read_taken_ports(self, nodes: Collection[SwarmNode]) -> dict[str, TakenPorts]:
+        """Like `list_nodes`."""
+        script = script_for(on_node.taken_ports)
+        return self._read_each(nodes, lambda _: script, TakenPorts, COMMAND_TIMEOUT_S)
 
     def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, RegistryAnswer]:
         """Ask through the manager's Engine. `logins` lists each image with its login."""

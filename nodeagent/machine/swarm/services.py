@@ -48,6 +48,11 @@ _SHORT_DIGEST_LENGTH = len("sha256:") + 12
 # -- Task templates
 
 
+# From this version on, the Engine binds an ingress port as it does a container's. Before, its
+# firewall rules came before any listener (https://github.com/moby/moby/commit/75cbc89f6e).
+BINDS_INGRESS_PORTS_SINCE = (29, 8)
+
+
 class Port(JsonView):
     published = number("PublishedPort")  # in a spec, 0 lets the Swarm choose
     target = number("TargetPort")

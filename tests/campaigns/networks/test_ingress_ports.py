@@ -6,14 +6,19 @@ ports are: in the chain DOCKER, each with a docker-proxy, and for IPv6 too.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 import pytest
 
+from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.engine.containers import CONTAINER_START_S
+from nodeagent.laptop.deploy import on_node
+from nodeagent.machine.ssh.remote_script import script_for
 from tests.lab.clusters import cluster
-from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.diagnosis import finding_with, wait_healthy
 from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import published_ports
@@ -54,4 +59,26 @@ def test_diagnose_takes_no_port_for_a_leak(server: Machine) -> None:
         return all(int(age_s) > CONTAINER_START_S for age_s in ages_s) or Waiting(ages_s)
 
     wait_until(are_proxies_old, 2 * CONTAINER_START_S, "each docker-proxy to be judged")
+    wait_healthy(server, 120)
+
+
+@pytest.mark.skipif(
+    version_numbers(FLAVOURS["trixie"].engine) < (29, 8), reason="needs Engine 29.8 or newer"
+)
+def test_a_taken_port_closes_all_ports_of_its_service(server: Machine) -> None:
+    server.sh(f"docker run -d --stop-signal KILL --name old -p 8091:80 {WEB}", timeout_s=120)
+    listed = server.run("python3", "-", input=script_for(on_node.taken_ports), timeout_s=120)
+    holders = json.loads(listed.stdout)["holders"]
+    assert (holders["8091/tcp"], holders["8500/tcp"]) == ("container old", "consul")
+    assert "80/tcp" not in holders, "a service has it"
+
+    server.sh(f"{CREATE} --name shop -p 8090:80 -p 8091:80 {WEB}")
+    finding_with(server, "use.ports", "service shop", "container old has port 8091/tcp")
+    assert not fetches(server, f"http://{ADDRESS}:8090")
+
+    server.sh("docker rm --force old", timeout_s=120)
+    [fix] = finding_with(server, "use.ports", "service shop", "may have been taken")["fix"]
+    server.sh(fix, timeout_s=TIMEOUT_S)
+    urls = [f"http://{ADDRESS}:{port}" for port in (8090, 8091)]
+    wait_until(lambda: all(fetches(server, url) for url in urls), 60, "both ports to answer")
     wait_healthy(server, 120)

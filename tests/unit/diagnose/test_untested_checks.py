@@ -17,7 +17,9 @@ from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.read_source import read
 from tests.unit.diagnose.test_diagnose import facts_of
 
-ENGINE_RUNS = {("systemctl", "show"): "Id=docker.service\nActiveState=active"}
+ENGINE_RUNS: dict[tuple[str, ...], str] = {
+    ("systemctl", "show"): "Id=docker.service\nActiveState=active"
+}
 
 
 def verdict_with(changes):

@@ -27,6 +27,7 @@ from nodeagent.laptop.deploy.target import (
     NodeListings,
     SendResult,
     ServiceRequest,
+    TakenPorts,
 )
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import NodeDescription, SwarmNode, meets_constraints
@@ -55,6 +56,7 @@ class SimulatedSwarm:
         self.held: list[tuple[str, AnonymousVolume]] = []
         self.stopped: list[tuple[str, AnonymousVolume]] = []  # of the tasks that have crashed
         self.silent: set[str] = set()  # the nodes that do not answer over SSH
+        self.taken_ports: dict[str, dict[str, str]] = {}  # by the node, and then by `80/tcp`
         self.clock, self.numbers = FakeClock(), itertools.count(1)
         self.services: dict[str, dict[str, Any]] = {}
         self.tasks: list[dict[str, Any]] = []
@@ -178,6 +180,9 @@ class SimulatedSwarm:
 
     def unlisted(self, _nodes):
         return []
+
+    def read_taken_ports(self, nodes):
+        return {node.name: TakenPorts(self.taken_ports.get(node.name, {})) for node in nodes}
 
     def login_ports(self):
         return set()

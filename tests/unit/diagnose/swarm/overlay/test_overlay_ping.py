@@ -13,8 +13,9 @@ import pytest
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.facts import SOCKET
-from nodeagent.diagnose.swarm.overlay import MAX_TARGETS, NAMESPACES, _probe_overlays
+from nodeagent.diagnose.swarm.overlay import MAX_TARGETS, _probe_overlays
 from nodeagent.machine.probes.protocol import COMMAND_TIMEOUT_S, HttpResponse, Stat
+from nodeagent.machine.swarm.overlay import NAMESPACES
 from tests.unit.diagnose.probes import FakeProbes
 
 NODE = "10.10.6.21"
