@@ -52,6 +52,7 @@ from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.model import EngineInfo, SwarmInfo
+from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import STORAGE_OPTIONS, EngineOptionsRecord, Options
@@ -650,8 +651,9 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
         if version and dockerd.major_minor(version) < dockerd.MIN_ENGINE_VERSION:
             major, minor = dockerd.MIN_ENGINE_VERSION
             return block(
-                f"Docker Engine {version} is too old",
-                fix=f"install {major}.{minor} or newer",
+                f"Docker Engine {version} is older than {major}.{minor}",
+                fix=UPGRADE_IN_PLACE,
+                effect="restarts",
             )
     return None
 

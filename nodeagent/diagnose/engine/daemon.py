@@ -33,6 +33,7 @@ from nodeagent.diagnose.engine.facts import (
     with_start_if_down,
 )
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION
+from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.shared.findings import (
     Check,
     Facts,
@@ -63,7 +64,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
         major, minor = MIN_ENGINE_VERSION
         yield failure(
             cause=f"Docker Engine {installed} is older than {major}.{minor}",
-            fix=(restarts("apt-get update && apt-get install --only-upgrade docker.io"),),
+            fix=(restarts(UPGRADE_IN_PLACE),),
             explains=BROKEN_WITHOUT_SWARM,
         )
         return

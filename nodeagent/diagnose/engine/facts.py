@@ -23,11 +23,12 @@ from nodeagent.core import file_limits, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact_options, shorten
-from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource, since_boot_s
+from nodeagent.diagnose.collect import CLOCK, SPEC, UNITS, Context, FactSource, since_boot_s
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import CommandWord, JsonObject, effective_options
 from nodeagent.machine.systemd import PROPERTIES, parse_exec_start, parse_properties
+from nodeagent.shared.engine_upgrade import upgrade_fixes
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import daemon_json, document
@@ -332,6 +333,9 @@ def search_exit_log(facts: Facts, pattern: str) -> re.Match[str] | None:
 
 # -- The dockerd binary
 
+# dpkg has this file while the package is installed. Its list of files outlasts a removal.
+DOCKER_CE_CHECKSUMS = "/var/lib/dpkg/info/docker-ce.md5sums"
+
 
 class DockerdProgram(TypedDict):
     """The installed dockerd, which may be newer than the one that runs."""
@@ -341,12 +345,13 @@ class DockerdProgram(TypedDict):
     # so this is None if it does not matter, or if the Engine runs and has thereby proved it.
     has_consul: bool | None
     refusal: str | None  # of daemon.json: "" if it accepts the file, None if it cannot be asked
+    is_from_docker: bool  # rather than from the distribution
 
 
 def _dockerd_program(context: Context) -> DockerdProgram:
     program = next(filter(context.exists, dockerd.PROGRAMS), None)
     if program is None:
-        return {"version": "", "has_consul": None, "refusal": None}
+        return {"version": "", "has_consul": None, "refusal": None, "is_from_docker": False}
     version = _version_if_running(context, program)
     if not version:
         version = dockerd.parse_version_output(context.probes.version_output(str(program)))
@@ -355,7 +360,12 @@ def _dockerd_program(context: Context) -> DockerdProgram:
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = dockerd.Dockerd().has_consul()
     refusal = _validation_error(context, program, version)
-    return {"version": version, "has_consul": has_consul, "refusal": refusal}
+    return {
+        "version": version,
+        "has_consul": has_consul,
+        "refusal": refusal,
+        "is_from_docker": context.exists(DOCKER_CE_CHECKSUMS),
+    }
 
 
 def _version_if_running(context: Context, program: Path) -> str:
@@ -421,6 +431,13 @@ def installed_version(facts: Facts) -> str:
 def installed_version_number(facts: Facts) -> tuple[int, ...]:
     """Return (major, minor) of the installed program."""
     return dockerd.major_minor(installed_version(facts))
+
+
+def upgrade_engine(facts: Facts, needed: str) -> Fixes:
+    """Return the steps to this version. By default, the directory has the cluster's name."""
+    directory = facts.known_object(SPEC).get("cluster", "")
+    is_from_docker = facts.known_object(PROGRAM).get("is_from_docker", False)
+    return upgrade_fixes(directory, needed, has_dockers_packages=is_from_docker)
 
 
 def validation_error(facts: Facts) -> str | None:

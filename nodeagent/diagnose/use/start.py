@@ -13,17 +13,21 @@ from typing import TypedDict
 from nodeagent.core import error_texts, paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import CommandTimeout, HostError
+from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.baseline.baseline import NO_RESULTS, ProbeResults
-from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.collect import HOST_NAME, SPEC, Context, FactSource
 from nodeagent.diagnose.engine.facts import (
+    PROGRAM,
     REQUIRES_ENGINE,
     RESTART_ENGINE,
     daemon_json_options,
     daemon_options,
     innermost_error,
     running_info,
+    upgrade_engine,
 )
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.probes.protocol import NO_SIGNAL
 from nodeagent.shared.findings import (
     Fact,
@@ -34,8 +38,9 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import Fixes, restarts, safe
+from nodeagent.shared.fixes import LAPTOP, Fixes, restarts, safe
 
+SIGNALS_FIXED_IN = "29.10.1"  # https://github.com/moby/moby/issues/54099
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 SHIM = "containerd-shim-runc-v2"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # systemd.exec(5)
@@ -220,12 +225,17 @@ def _denied_signal_finding(facts: Facts) -> Finding:
             ),
             confidence="likely",
         )
-    # https://github.com/moby/moby/issues/54099
+    cluster = facts.known_object(SPEC).get("cluster", "")
+    reboot = shell_command("nodeagent", "reboot", cluster, short_hostname(facts[HOST_NAME]))
+    fix: Fixes = (restarts(reboot, place=LAPTOP, comment="to load Docker's new profile"),)
+    installed = facts.known_object(PROGRAM).get("version", "")
+    if version_numbers(installed) < version_numbers(SIGNALS_FIXED_IN):
+        fix = (*upgrade_engine(facts, SIGNALS_FIXED_IN), *fix)
     return denied(
         evidence=(
-            "on Ubuntu 26.04, the AppArmor profile of Docker before 29.10.1 denies it: upgrade "
-            "Docker, and reboot so that it loads its new profile",
+            f"on Ubuntu 26.04, the AppArmor profile of Docker before {SIGNALS_FIXED_IN} denies it",
         ),
+        fix=fix,
         look=("journalctl -k -g 'operation=.signal'",),
         confidence="likely",
     )

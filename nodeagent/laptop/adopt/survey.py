@@ -24,6 +24,7 @@ from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.release.release_file import python_problem
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.spec import daemon_json
 from nodeagent.spec.keys import MAX_SERVERS, NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -275,7 +276,10 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
         yield f"{name} {problem}"
     if major_minor(facts.engine) < MIN_ENGINE_VERSION:
         major, minor = MIN_ENGINE_VERSION
-        yield f"{name} has Docker Engine {facts.engine}, and needs {major}.{minor} or newer"
+        yield (
+            f"{name} has Docker Engine {facts.engine}, and needs {major}.{minor} or newer: "
+            f"{UPGRADE_IN_PLACE}"
+        )
     if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
     if member.target.address not in facts.addresses:

@@ -19,6 +19,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.user_data import ENGINE_PACKAGE
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
 from nodeagent.machine.release.release_file import python_problem, release_processor
+from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -61,8 +62,8 @@ def check_docker(
         if docker.version and major_minor(docker.version) < MIN_ENGINE_VERSION:
             major, minor = MIN_ENGINE_VERSION
             raise RefusedError(
-                f"{name} has Docker Engine {docker.version}, and needs {major}.{minor} or newer: "
-                "upgrade it"
+                f"{name} has Docker Engine {docker.version}, and needs {major}.{minor} or newer. "
+                f"To upgrade it, run this there as root:\n  {UPGRADE_IN_PLACE}"
             )
         if docker.is_in_swarm and not set(docker.managers) & set(servers):
             adopt = shell_command("nodeagent", "adopt", "NAME" if servers else directory, "MANAGER")

@@ -19,6 +19,7 @@ from nodeagent.laptop.deploy.translate.ports import node_port_user
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.engine_upgrade import upgrade_advice
 
 #: An older Engine drops these fields of a container's spec without a word: the path, the key in the
 #: file, and the first Engine that has it in a Swarm (moby's API changelog and release notes).
@@ -38,11 +39,11 @@ _RESERVED_ADDRESSES = 3  # of a subnet: its own, the gateway's, and that for bro
 
 
 def refuse_limits(
-    stack: StackSpecs, seen: Observation, nodes: Mapping[str, Sequence[SwarmNode]]
+    stack: StackSpecs, seen: Observation, nodes: Mapping[str, Sequence[SwarmNode]], directory: str
 ) -> Iterator[Refusal]:
     """`nodes` are those on which each service may run."""
     for wanted in stack.services:
-        yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()))
+        yield from _refuse_newer_fields(wanted, seen, nodes.get(wanted.name, ()), directory)
         yield from _refuse_other_platform(wanted, seen)
         yield from _refuse_nodes_ports(wanted, seen)
     yield from refuse_taken_ports(stack, seen.swarm, seen.taken_ports)
@@ -59,7 +60,7 @@ def refuse_limits(
 
 
 def _refuse_newer_fields(
-    wanted: ServiceSpec, seen: Observation, nodes: Sequence[SwarmNode]
+    wanted: ServiceSpec, seen: Observation, nodes: Sequence[SwarmNode], directory: str
 ) -> Iterator[Refusal]:
     """Any manager may store the spec, and the task's node has to understand it too."""
     managers = [node for node in seen.swarm.nodes if node.role == "manager"]
@@ -70,7 +71,10 @@ def _refuse_newer_fields(
         if old:
             version = old[0].description.engine_version
             message = f"`{key}` needs Docker {engine}, and {old[0].name} has {version}"
-            yield Refusal(wanted.problem(message), ["Upgrade Docker on the nodes, or remove it."])
+            yield Refusal(
+                wanted.problem(message),
+                ["Remove it, or upgrade Docker.", *upgrade_advice(directory, engine)],
+            )
 
 
 def _refuse_other_platform(wanted: ServiceSpec, seen: Observation) -> Iterator[Refusal]:

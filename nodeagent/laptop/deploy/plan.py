@@ -51,7 +51,8 @@ def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> P
     changes = {
         each.name: plan_service(each, seen, volumes, objects.names) for each in stack.services
     }
-    refusals += [*objects.refusals, *refuse_limits(stack, seen, volumes.nodes)]
+    refusals += objects.refusals
+    refusals += refuse_limits(stack, seen, volumes.nodes, str(planner.directory.path))
     publishers = _publishers(seen.swarm)
     releasing = {*changes, *(each.name for each in volumes.removed)}
     holders = {}

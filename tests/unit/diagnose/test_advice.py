@@ -24,6 +24,7 @@ from nodeagent.diagnose import advice, diagnose
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from nodeagent.shared.fixes import Fix, restarts_engine, stops
 from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.active_probes import start
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
 from tests.unit.diagnose.cases.host import FULL_OF_LOGS, LOG, at, disk, underlay_mtu_option
 from tests.unit.diagnose.cases.units import STOPPED, unit
@@ -47,6 +48,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"sudoedit |systemctl edit ", "an editor: what was read before stays in use"),
     (r"\$\{EDITOR:-vi\} \S+/cluster.yaml$", "an editor, on the owner's computer"),
     (r"nodeagent push \S+$", "changes one node at a time, and reverts one that fails"),
+    (r"nodeagent update \S+ --now$", "updates one node at a time, and stops if one fails"),
     (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
     (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
     (r"(rm|mv) \S+/node-token.json", "a worker asks for another one"),
@@ -284,6 +286,23 @@ def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
     assert [(each.finding.fix, each.finding.look) for each in results if each.finding] == [
         ((), ("apt-cache policy docker.io docker-ce",))
     ]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_from_docker", "setting", "commands"),
+    [
+        ("29.1.3", False, "set engine.packages to docker", ["push demo"]),
+        ("28.5.2", True, "set updates.engine to 29", ["push demo", "update demo --now"]),
+        ("29.10.2", True, "", []),
+    ],
+)
+def test_denied_signals_get_the_upgrade_that_fits_the_packages_and_then_a_reboot(
+    version, is_from_docker, setting, commands
+):
+    program = plus(version=version, is_from_docker=is_from_docker)
+    fix = first_fix({**start(exit_code=101), "engine.program": program}, "use.start")
+    assert setting in fix.splitlines()[0]
+    assert re.findall(r"(?m)^nodeagent (.*?)  #", fix) == [*commands, "reboot demo server-d1"]
 
 
 def test_no_engine_is_restarted_into_an_empty_directory() -> None:

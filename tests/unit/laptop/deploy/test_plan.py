@@ -356,7 +356,10 @@ def test_a_field_that_a_manager_or_the_tasks_node_would_drop_is_refused(old, is_
     placed = "deploy: {placement: {constraints: [node.hostname==birch]}}"
     text = web(f"security_opt: [no-new-privileges], {placed}")
     if is_refused:
-        assert f"needs Docker 25.0, and {old} has 20.10.24" in refusal(swarm, text)
+        message = refusal(swarm, text)
+        assert f"needs Docker 25.0, and {old} has 20.10.24" in message
+        assert "set engine.packages to docker" in message
+        assert "set updates.engine to 25" in message
     else:
         assert swarm.deploy(text)[-1] == ["shop_web"]
 

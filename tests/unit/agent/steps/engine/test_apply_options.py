@@ -22,6 +22,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import Options
 from nodeagent.spec.spec import NodeSpec
@@ -389,12 +390,12 @@ def started(state: EngineState) -> EngineState:
         ),
         pytest.param(
             replace(FRESH, info=None, version="19.03.15"),
-            ["block Docker Engine 19.03.15 is too old", "fix install 20.10 or newer"],
+            ["block Docker Engine 19.03.15 is older than 20.10", f"fix {UPGRADE_IN_PLACE}"],
             id="too-old",
         ),
         pytest.param(
             replace(FRESH, info=replace(INFO, version="19.03.15")),
-            ["block Docker Engine 19.03.15 is too old", "fix install 20.10 or newer"],
+            ["block Docker Engine 19.03.15 is older than 20.10", f"fix {UPGRADE_IN_PLACE}"],
             id="the-one-that-runs-is-too-old",
         ),
         pytest.param(
