@@ -10,7 +10,13 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy import images
 from nodeagent.laptop.deploy.anonymous_volumes import with_named_volumes
 from nodeagent.laptop.deploy.images import Image
-from nodeagent.laptop.deploy.refusal import Refusal, how_to_pull, refusal_error
+from nodeagent.laptop.deploy.refusal import (
+    FREE_SPACE,
+    Refusal,
+    describe_full_disk,
+    how_to_pull,
+    refusal_error,
+)
 from nodeagent.laptop.deploy.specs import (
     MANAGER_CONSTRAINT,
     ServiceSpec,
@@ -72,7 +78,12 @@ def _refuse_withdrawn(
         image, service = chosen[wanted.name], wanted.service
         allowed = [node.name for node in swarm.nodes if not pins.unmet_constraints(service, node)]
         lacking = [] if has_data(service) else [name for name in allowed if name in image.lacking]
-        if image.obstacle or lacking:
+        full = [name for name in image.full_disks if image.obstacle or name in lacking]
+        if full:
+            reference = short_image(image.reference)
+            message = describe_full_disk(reference, full[0], image.full_disks[full[0]])
+            yield Refusal(wanted.problem(message), [FREE_SPACE])
+        elif image.obstacle or lacking:
             message = (
                 f"it would keep the image {short_image(image.reference)}, which its registry no "
                 f"longer has, and neither does {lacking[0] if lacking else 'any node'}"
@@ -89,7 +100,9 @@ def _refuse_images(stack: StackSpecs, chosen: Mapping[str, Image]) -> Iterator[R
         reported.add(name)
         registry, words = registry_of(name), redact(image.obstacle[:500]).rstrip(".\n")
         advice = ["Deploy again when that is fixed, or load the image on the listed nodes."]
-        if image.answer and image.answer.is_refused:
+        if image.full_disks:
+            message, advice = describe_full_disk(name, *min(image.full_disks.items())), [FREE_SPACE]
+        elif image.answer and image.answer.is_refused:
             message = f"{registry} refuses the image {name}: {words}"
             advice = ["Check its name and its tag. If it is private, log in again:"]
             advice.append(f"  {shell_command('docker', 'login', registry)}")

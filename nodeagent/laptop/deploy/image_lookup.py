@@ -343,6 +343,11 @@ def _with_answers(
     answers: Sequence[Mapping[str, NodeImages]],
 ) -> Image:
     """Nodes may have different images with one tag, so their volumes are combined."""
+    full_disks: dict[str, str] = {}
+    for turn in answers:
+        failed = {node: each for node, each in turn.items() if name in each.errors}
+        full_disks |= {node: each.full_disk for node, each in failed.items() if each.full_disk}
+    image = replace(image, full_disks=full_disks)
     found = _findings(name, answers)
     if found:
         volumes = tuple(sorted({path for each in found for path in each.volumes}))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import field
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -53,6 +54,8 @@ class Image:
     answer: RegistryAnswer | None = None  # None: its registry was not asked
     contents: ImageContents | None = None  # None: no node could be asked, or it does not matter
     lacking: Collection[str] = ()  # the nodes that neither have it nor can pull it
+    #: By the nodes that had no space to pull or to examine it, the mount point of their full disk.
+    full_disks: Mapping[str, str] = field(default_factory=dict)
     obstacle: str = ""  # why it cannot be deployed
     is_kept: bool = False  # it is used in place of the image that its tag has in the registry
     newer_digest: str = ""  # of a kept image's tag, if that is known and differs

@@ -426,10 +426,10 @@ class Placement:
             if all(paths):
                 return self.advice.missing_path(service, paths[0], usable)
             usable = [node for node, path in zip(usable, paths, strict=True) if not path]
-            lacking = self.images[service.name].lacking if service.name in self.images else ()
-            if all(node.name in lacking for node in usable):
-                return self.advice.missing_image(service, usable)
-            usable = [node for node in usable if node.name not in lacking]
+            image = self.images.get(service.name) or Image("")
+            if all(node.name in image.lacking for node in usable):
+                return self.advice.missing_image(service, usable, image.full_disks)
+            usable = [node for node in usable if node.name not in image.lacking]
         return usable
 
     def _adds(self, service: SwarmService, decided: Decisions) -> bool:

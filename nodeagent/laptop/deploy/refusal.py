@@ -9,6 +9,8 @@ from nodeagent.core.errors import Problem, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.shared.swarm_listing import SwarmListing
 
+FREE_SPACE = "Free some space there, and deploy again."
+
 
 @frozen_dataclass
 class Refusal:
@@ -31,6 +33,10 @@ def unknown_stack_error(name: str, swarm: SwarmListing) -> UsageError:
         return UsageError(f"{name} is a service; this command takes its stack, {service.stack}")
     stacks = ", ".join(sorted({each.stack for each in swarm.services} - {""})) or "none"
     return UsageError(one_line(f"the cluster has no stack {name}; it has {stacks}"))
+
+
+def describe_full_disk(image: str, node: str, mount_point: str) -> str:
+    return f"the disk {mount_point} of {node} is full, so that node cannot use the image {image}"
 
 
 def how_to_pull(command: Sequence[str], *, is_rollback: bool) -> list[str]:

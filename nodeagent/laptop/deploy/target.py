@@ -130,6 +130,7 @@ class NodeImages:
 
     found: Mapping[str, ImageContents]
     errors: Mapping[str, str]
+    full_disk: str = ""  # its mount point, if an error says that there is no space
 
 
 @frozen_dataclass

@@ -8,6 +8,7 @@ from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.anonymous_volumes import how_to_keep
+from nodeagent.laptop.deploy.refusal import FREE_SPACE, describe_full_disk
 from nodeagent.laptop.deploy.specs import MANAGER_CONSTRAINT, mounts_engine_socket
 from nodeagent.laptop.deploy.switches import StoppedData, Switch
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -161,8 +162,14 @@ class VolumeAdvice:
             advice.append(self._mkdir(nodes[0], path))
         return VolumeRefusal(service, message, advice)
 
-    def missing_image(self, service: SwarmService, nodes: Sequence[SwarmNode]) -> VolumeRefusal:
+    def missing_image(
+        self, service: SwarmService, nodes: Sequence[SwarmNode], full_disks: Mapping[str, str]
+    ) -> VolumeRefusal:
         image = service.template.image
+        for node in nodes:
+            if node.name in full_disks:
+                message = describe_full_disk(image, node.name, full_disks[node.name])
+                return VolumeRefusal(service, message, [FREE_SPACE])
         message = f"its image {image} cannot be pulled, and is not on {_any_of(nodes)}"
         return VolumeRefusal(service, message, ["Push it to a registry, or load it on that node."])
 

@@ -28,6 +28,8 @@ _PROBE_LABEL = "nodeagent.image-probe"  # of a container that shows what an imag
 _SERVICE_LABEL = "com.docker.swarm.service.name"
 _ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
 _PLACEHOLDER = re.compile(r"\.(bash_logout|bash_profile|bashrc|gitignore|gitkeep|keep|profile)")
+_NO_SPACE = re.compile(r"(?i)no space left on device|disk quota exceeded")
+_CONTAINERD_ROOT = "/var/lib/containerd"
 _MAX_DIRECTORIES = 1000  # that are searched for a file
 _SEARCH_TIMEOUT_S = 10
 _PULL_SILENCE_S = 120  # without any progress
@@ -55,7 +57,23 @@ def examine_images(requests: "dict[str, dict[str, Any]]") -> "dict[str, Any]":
                 found[key] = known[text] = _contents(details, request)
         except OSError as error:
             errors[key] = str(error)
-    return {"found": found, "errors": errors}
+    is_full = any(_NO_SPACE.search(each) for each in errors.values())
+    return {"found": found, "errors": errors, "full_disk": _fullest_disk() if is_full else ""}
+
+
+def _fullest_disk() -> str:
+    """Return the mount point with the least free space, of those that images are stored on."""
+    data_root = (ask_engine_or_none("/info") or {}).get("DockerRootDir") or "/var/lib/docker"
+    free_bytes = {}
+    for directory in (data_root, _CONTAINERD_ROOT):
+        with contextlib.suppress(OSError):
+            space = os.statvfs(directory)
+            has_inodes = space.f_ffree or not space.f_files
+            free_bytes[directory] = space.f_bfree * space.f_frsize if has_inodes else 0
+    path = os.path.realpath(min(free_bytes, key=free_bytes.__getitem__, default=data_root))
+    while not os.path.ismount(path):
+        path = os.path.dirname(path)
+    return path
 
 
 def _running_image(service: str) -> str:

@@ -67,6 +67,7 @@ class SimulatedSwarm:
         self.answers: dict[str, RegistryAnswer] = {}  # in place of a digest, or of silence
         self.contents: dict[str, ImageContents] = {}  # by the image, with or without a digest
         self.recorded = LocationHistory({}, ())  # which the agents keep
+        self.full_disks: dict[str, str] = {}  # the mount point, by the node
         self.unloaded: dict[str, Collection[str]] = {}  # the nodes that lack an image
         self.examined: list[str] = []  # the nodes that the last deployment has asked about images
         self.changes: list[list[str]] = []  # of the last deployment, by the request
@@ -205,6 +206,9 @@ class SimulatedSwarm:
                 if request.may_pull or node not in self.unloaded.get(request.image, ())
             }
             answers[node] = NodeImages(found, {})
+            if node in self.full_disks:  # it can neither pull, nor create a container
+                errors = dict.fromkeys(found, "mkdir /x: no space left on device")
+                answers[node] = NodeImages({}, errors, self.full_disks[node] if errors else "")
         return answers
 
     def read_engine(self, _network_ids):

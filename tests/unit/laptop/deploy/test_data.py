@@ -498,6 +498,20 @@ def test_a_new_volume_is_placed_where_its_image_was_loaded(swarm):
     assert "cannot be pulled, and is not on cedar" in refusal(swarm, file(db(image="db:2")))
 
 
+@pytest.mark.parametrize("lacking", [[], ["alder", "birch"]], ids=["also-on-others", "only-there"])
+def test_a_full_disk_is_not_taken_for_a_missing_image(swarm, lacking):
+    swarm.unloaded["db:1"] = ["alder", "birch"]
+    swarm.deploy(file(db()))
+    swarm.contents["db:2"] = swarm.contents["db:1"]
+    swarm.unloaded["db:2"] = lacking
+    swarm.full_disks["cedar"] = "/srv"
+    said = refusal(swarm, file(db(image="db:2")))
+    assert "the disk /srv of cedar is full" in said
+    assert "pull" not in said
+    swarm.full_disks.clear()
+    swarm.deploy(file(db(image="db:2")))
+
+
 # -- Switches
 
 

@@ -1,4 +1,4 @@
-"""On which disk a node would create a volume or a directory."""
+"""On which disk a node would create a volume or a directory, and which disk is full."""
 
 from __future__ import annotations
 
@@ -27,3 +27,17 @@ def test_each_source_without_files_has_the_disk_on_which_it_would_be(
         "new": shutil.disk_usage("/dev/shm").total,
         f"{tmp_path}/a/b": shutil.disk_usage(tmp_path).total,
     }
+
+
+@pytest.mark.parametrize(
+    ("error", "disk"), [("write /usr/bin/x: no space left on device", "/dev/shm"), ("timeout", "")]
+)
+def test_an_error_for_lack_of_space_comes_with_the_disk(monkeypatch, error, disk):
+    def refuse(_path):
+        raise OSError(error)
+
+    monkeypatch.setattr(data_on_node, "ask_engine", refuse)
+    monkeypatch.setattr(data_on_node, "ask_engine_or_none", lambda _: {"DockerRootDir": "/none"})
+    monkeypatch.setattr(data_on_node, "_CONTAINERD_ROOT", "/dev/shm/.")
+    answer = data_on_node.examine_images({"db": {"image": "db:1", "may_pull": True}})
+    assert (answer["errors"], answer["full_disk"]) == ({"db": error}, disk)
