@@ -54,6 +54,7 @@ from nodeagent.shared.findings import (
     matches_any,
 )
 from nodeagent.shared.fixes import LAPTOP, RISK_SENTENCES, Fix, Risk, loses_data, place_in, safe
+from nodeagent.shared.records.recovery_records import laptop_command, restore_command
 from nodeagent.shared.reports.diagnose_report import (
     MAX_SHOWN,
     OUTCOME_LABELS,
@@ -564,14 +565,23 @@ def _ssh_findings(
                     for each in machines
                 ]
         if is_quorum_lost and status == "fail":
-            fix[:0] = [
-                safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),
-                loses_data(shell_command("nodeagent", "recover", directory)),
-            ]
+            fix[:0] = _lost_quorum_fix(reports)
         evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)
         finding = Finding(cause=cause, evidence=evidence, fix=tuple(fix))
         ssh_findings.append(ClusterFinding(machines, check, status, finding, broken_checks=[check]))
     return ssh_findings
+
+
+def _lost_quorum_fix(reports: ClusterReports) -> list[Fix]:
+    if any(machine.role == "server" for machine in reports.answers):
+        return [
+            safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),
+            loses_data(laptop_command(reports.directory)),
+        ]
+    return [
+        safe("no server answers; if all are destroyed or rebuilt, list new machines in a FILE:"),
+        loses_data(restore_command(reports.directory)),
+    ]
 
 
 def _error_evidence(machine: Target, error: HostError) -> str:

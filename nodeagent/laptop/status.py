@@ -226,7 +226,7 @@ class ClusterStatusReader:
 
     def text(self, status: JsonObject, columns: int) -> str:
         """Return the result of the last `read` for a terminal `columns` wide."""
-        recover = shell_command("nodeagent", "recover", self._cluster.directory.path)
+        directory = str(self._cluster.directory.path)
         if self._error is not None:
             lines = [f"{self._error.cause}:"]
             for line in self._error.lines:
@@ -235,7 +235,9 @@ class ClusterStatusReader:
                 each for each, e in self._error.errors.items() if isinstance(e, RemoteCommandFailed)
             ]
             if answering and lacks_majority(self._cluster.machines, answering):
-                lines += wrap_paragraph(cluster_table.RECOVER_ADVICE.format(recover), columns)
+                has_server = any(each.role == "server" for each in answering)
+                advice = cluster_table.lost_quorum_advice(directory, has_server=has_server)
+                lines += wrap_paragraph(advice, columns)
             return _join_lines(lines)
         machine = self._machines[0]
         table = cluster_table.format_table(
@@ -243,7 +245,7 @@ class ClusterStatusReader:
             columns,
             services_command=machine.login.command_line("nodeagent services"),
             read_on=machine.name,
-            recover_command=recover,
+            directory=directory,
             diagnose_command=shell_command("nodeagent", "diagnose", self._cluster.directory.path),
         )
         if all(node["state"] == "ready" for node in status["nodes"]):

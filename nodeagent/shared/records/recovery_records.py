@@ -64,6 +64,11 @@ def laptop_command(cluster: str) -> str:
     return shell_command("nodeagent", "recover", cluster)
 
 
+def restore_command(cluster: str) -> str:
+    """Return the command for a cluster without any server, from which nothing can be recovered."""
+    return shell_command("nodeagent", "restore", cluster, "--machines", "FILE")
+
+
 @frozen_dataclass
 class LostServers:
     """`KvKeys.lost_servers`. Nothing else shows them, as `recover` lowers `servers` in specs."""

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from nodeagent.core.wrap_text import wrap_command, wrap_paragraph, wrap_row
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records import encryption_records
+from nodeagent.shared.records.recovery_records import laptop_command, restore_command
 from nodeagent.shared.reports.node_status import notices_in
 
 GAP = "  "  # between two columns
 UNKNOWN = "-"
-RECOVER_ADVICE = "the quorum is lost; unless the missing servers can be started again, run: {}"
 # What a worker has registered can be of any length.
 MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
 MIN_NAME_WIDTH = 12  # columns are left out before names are cut to less than this
@@ -20,13 +20,21 @@ LEFT_OUT_FIRST = ("DOCKER", "AGENT", "ADDRESS", "TASKS")
 Columns = dict[str, list[str]]  # the cells by their heading, in the order in which they are shown
 
 
+def lost_quorum_advice(directory: str, *, has_server: bool) -> str:
+    """Return the next step for a cluster without a quorum. A recovery needs a server."""
+    advice = "the quorum is lost; unless the missing servers can be started again"
+    if has_server:
+        return f"{advice}, run: {laptop_command(directory)}"
+    return f"{advice}, list new machines in a FILE, and run: {restore_command(directory)}"
+
+
 def format_table(
     cluster: JsonObject,
     columns: int,
     *,
     read_on: str = "",
     services_command: str = "nodeagent services",
-    recover_command: str = "nodeagent recover CLUSTER",
+    directory: str = "CLUSTER",
     diagnose_command: str = "sudo nodeagent diagnose",
 ) -> str:
     """Format the result of `cluster_status.read` for a terminal `columns` wide.
@@ -38,7 +46,7 @@ def format_table(
     summary = wrap_paragraph(cluster["sentence"], columns) + _node_notes(nodes, columns)
     alive = [node["state"] != "missing" for node in nodes if node["role"] == "server"]
     if alive and 2 * sum(alive) <= len(alive) and not cluster.get("consul_leader"):
-        summary += wrap_paragraph(RECOVER_ADVICE.format(recover_command), columns)
+        summary += wrap_paragraph(lost_quorum_advice(directory, has_server=any(alive)), columns)
     if fix := (cluster.get("maintenance") or {}).get("fix"):
         summary.append("if the command that holds the maintenance lock was interrupted, run:")
         summary += wrap_command(fix, columns, "  ")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -216,6 +217,23 @@ def test_without_a_quorum_recover_is_named_first(verb: str, machines: Machines, 
     main([verb, "demo"])
     commands = re.findall(r"nodeagent \w+ demo", " ".join(capfd.readouterr().out.split()))
     assert (commands[0], "nodeagent add demo" in commands) == ("nodeagent recover demo", False)
+
+
+@pytest.mark.parametrize("verb", ["status", "diagnose"])
+@pytest.mark.parametrize("servers", [SERVERS[:1], SERVERS], ids=["the-only-one", "all-three"])
+def test_without_any_server_restore_is_named_and_not_recover(
+    verb: str, servers: tuple[str, ...], machines: Machines, capfd: Out
+) -> None:
+    file, others = Path("demo/machines.txt"), [name for name in SERVERS if name not in servers]
+    lines = file.read_text().splitlines(keepends=True)
+    file.write_text("".join(line for line in lines if not line.startswith(tuple(others))))
+    break_nodes(machines, **dict.fromkeys(servers, "off"))
+    states = dict.fromkeys(others) | dict.fromkeys(servers, "missing")
+    machines.answers[STATUS] = cluster_status(**states)
+    main([verb, "demo"])
+    said = " ".join(capfd.readouterr().out.split())
+    assert "nodeagent restore demo --machines FILE" in said
+    assert "nodeagent recover" not in said
 
 
 def test_a_machine_that_consul_misses_has_failed(machines: Machines, capfd: Out) -> None:
