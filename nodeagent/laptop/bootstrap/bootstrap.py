@@ -29,7 +29,7 @@ from nodeagent.laptop.bootstrap.machine_facts import (
     with_address,
 )
 from nodeagent.laptop.bootstrap.network_checks import check_isolation, probe_ports
-from nodeagent.laptop.bootstrap.next_steps import print_next_steps
+from nodeagent.laptop.bootstrap.next_steps import print_next_steps, print_surviving_workers
 from nodeagent.laptop.bootstrap.node_files import NodeFiles
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.bootstrap.settings import NewClusterSettings
@@ -48,7 +48,7 @@ from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.parallel import shared_property
 from nodeagent.laptop.ssh.readiness import NotReady, StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
-from nodeagent.laptop.status import find_server
+from nodeagent.laptop.status import find_server, known_state
 from nodeagent.laptop.user_data import parse_files
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared.records.volume_records import Credentials
@@ -89,6 +89,8 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         return exit_code
     restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
+    if request.source is not None and (state := known_state(cluster, cluster.servers)):
+        print_surviving_workers(directory, state, say)
     return exit_code
 
 

@@ -7,6 +7,27 @@ from collections.abc import Callable
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import own_line
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.status import ClusterStatus
+
+
+def print_surviving_workers(
+    directory: ClusterDirectory, state: ClusterStatus, say: Callable[[str], None]
+) -> None:
+    """Print the commands that list the workers which have joined a restored cluster again."""
+    logins = {state.node_of(each): each.ssh for each in reversed(directory.earlier_machines())}
+    unlisted = state.unlisted(directory.machines())
+    workers = [node for node in unlisted if node.role == "worker" and node.state != "missing"]
+    workers = [node for node in workers if not node.name.startswith("-")]  # it would be an option
+    if not workers:
+        return
+    say(
+        f"Surviving workers are missing from {directory.machines_file}, and their settings still "
+        "list the old servers. To correct both, run:"
+    )
+    for node in workers:
+        login = logins.get(node, node.address)
+        say(f"  {shell_command('nodeagent', 'add', directory.path, node.name, login)}")
+    say(f"  {shell_command('nodeagent', 'push', directory.path)}")
 
 
 def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:

@@ -7,6 +7,7 @@ through git, except for the files that contain keys.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import re
@@ -338,6 +339,17 @@ class ClusterDirectory:
             return machine_list.parse_lines(text)
         except UsageError as error:
             raise UsageError(f"{self.machines_file}: {error}") from error
+
+    def earlier_machines(self) -> list[Target]:
+        """Return the machines of the lists that a restore has replaced, the newest list first."""
+        machines: list[Target] = []
+        for number in itertools.count(1):
+            text = self.files.read(Path(f"{self.machines_file}.{number}"))
+            if text is None:
+                break
+            with contextlib.suppress(UsageError):
+                machines[:0] = machine_list.parse_lines(text)
+        return machines
 
     def write_machines(self, targets: Sequence[Target]) -> None:
         """Write machines.txt, servers first. If the machines are the same, it is left untouched.

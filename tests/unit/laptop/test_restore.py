@@ -73,6 +73,25 @@ def test_a_cluster_is_restored_from_its_newest_backup(site: Site) -> None:
     assert exit_code == Exit.OK, said
     assert restored_digest(site) == digest_of(NEWEST_AT)
     assert "Up: db" in said
+    assert "nodeagent add" not in said
+
+
+def test_a_surviving_worker_is_listed_again_by_the_printed_commands(site: Site) -> None:
+    worker = next(each for each in site.laptop.directory.machines() if each.role == "worker")
+    site.laptop[worker.name].is_up = site.laptop[worker.name].is_member = True
+    for _ in range(2):  # the second run no longer has the worker in machines.txt
+        said, exit_code = restore(site)
+        assert exit_code == Exit.OK, said
+        add, push = (line.strip() for line in said.splitlines()[-2:])
+        assert (add, push) == (
+            f"nodeagent add demo {worker.name} {worker.ssh}",
+            "nodeagent push demo",
+        )
+    follow(add)
+    follow(push)
+    assert worker in site.laptop.directory.machines()
+    assert site.laptop[worker.name].settings["join"] == ["10.0.1.1"]
+    assert "nodeagent add" not in restore(site)[0]
 
 
 def test_a_list_of_one_machine_needs_no_role(site: Site) -> None:
