@@ -26,6 +26,11 @@ NO_PROCESSES = (
 )
 NO_MEMORY = r"cannot allocate memory|out of memory"
 ADDRESS_NOT_AVAILABLE = r"cannot assign requested address|address not available|EADDRNOTAVAIL"
+# EAI_NONAME and EAI_AGAIN of getaddrinfo(3), and what Go, curl and ssh write for them.
+NO_SUCH_HOST = (
+    r"name or service not known|temporary failure in name resolution|no such host"
+    r"|lookup \S+ on \S+: |could not resolve"
+)
 
 _GROUP = re.compile(r"\([^()]*\)")
 _NOT_LITERAL = re.compile(r"\\.|\[.*?\]|.[?*]|.\{.*?\}|[.+^$]")

@@ -152,6 +152,15 @@ class Advice:
     look: tuple[str, ...] = ()  # commands that change nothing, and show more
 
 
+@frozen_dataclass
+class FailedRun:
+    """When a job has failed that runs only now and then. Its cause lies between the two times."""
+
+    worked_at: float  # in s since 1970; 0 if it has never worked
+    failed_at: float
+    retry: Fixes = ()  # runs the job again, once the cause is gone
+
+
 @frozen_dataclass(kw_only=True)
 class Finding:
     """One problem that a check has found, and what to do about it.
@@ -177,6 +186,7 @@ class Finding:
     is_fix_complete: bool = False  # the fix removes the cause, so no change is suspected
     is_public: bool = False  # the cause quotes no error or setting, so other nodes may read it
     keywords: str = ""  # more ports, paths and names to match changes with
+    run: FailedRun | None = None  # if the fault was recorded earlier, and is not observed now
     layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
 
     @property

@@ -20,15 +20,17 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import field, replace
 from enum import IntEnum
+from functools import cache
 from typing import TypedDict
 
-from nodeagent.core import paths
+from nodeagent.core import error_texts, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
-from nodeagent.diagnose.baseline import changes, snapshots
+from nodeagent.diagnose.baseline import changes, reverts, snapshots
 from nodeagent.diagnose.baseline.capture import take_snapshot
 from nodeagent.diagnose.baseline.changes import BaselineDigest, ReportedChange
+from nodeagent.diagnose.baseline.rewriters import HOSTS_FILE
 from nodeagent.diagnose.baseline.snapshots import (
     Snapshot,
     SnapshotHistory,
@@ -38,13 +40,13 @@ from nodeagent.diagnose.baseline.snapshots import (
 from nodeagent.diagnose.collect import HOST_NAME, Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.machine.model import short_hostname
-from nodeagent.shared.findings import Facts, Finding, Result, Verdict, matches_any
+from nodeagent.shared.findings import Facts, FailedRun, Finding, Result, Verdict, matches_any
 from nodeagent.shared.records.kv_keys import KvKeys
 
 # -- Finding the baseline
 
-MAX_CHANGES = 200  # of each kind, in the facts
-EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program restarts
+MAX_CHANGES = 200  # since the baseline, in the facts
+INSTALLATION_S = 600.0  # between the unpacking of a package and the writing of its files in /etc
 
 
 @frozen_dataclass(kw_only=True)
@@ -63,7 +65,7 @@ class BaselineDiff(TypedDict):
     well_at: float  # the baseline's time, in s since 1970; 0 if there is no baseline
     sibling: str  # the peer whose baseline it is; "" for this node's own
     since: list[ReportedChange]
-    earlier: list[ReportedChange]  # changes from before the baseline that are still in effect
+    earlier: list[ReportedChange]  # see `changes.earlier_versions`
 
 
 NO_CHANGES: BaselineDiff = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
@@ -130,19 +132,25 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
         return diff
     history = context.cached(load_history)
     diff["since"] = changes.changes_since(history, baseline.at, current)[:MAX_CHANGES]
-    until_baseline = replace(
-        history, entries=tuple(entry for entry in history.entries if entry.at <= baseline.at)
-    )
-    latest = {
-        (change["subject"], change["name"]): change
-        for change in changes.recorded_changes(until_baseline)
-    }
-    for change in diff["since"]:
-        latest.pop((change["subject"], change["name"]), None)
-    earlier = [change for change in latest.values() if change["subject"] in EARLIER_SUBJECTS]
-    earlier = [change for change in earlier if change["topic"]]
-    diff["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
+    diff["earlier"] = changes.earlier_versions(history, current, context.probes.clock()["now"])
+    for change in (*diff["since"], *diff["earlier"]):
+        if change["subject"] == "file" and change["topic"]:
+            change["package"] = _installing_package(context, change, current)
     return diff
+
+
+def _installing_package(context: Context, change: ReportedChange, current: Snapshot) -> str:
+    """Return the package that has this configuration file, if it was installed with the change."""
+    for name, package in current.get("package", {}).items():
+        is_recent = 0 <= change["at"] - package.at < INSTALLATION_S
+        if is_recent and change["name"] in context.cached(_read_conffiles)(name):
+            return name
+    return ""
+
+
+def _read_conffiles(context: Context) -> Callable[[str], list[str]]:
+    """Return a function that lists a package's configuration files, and reads each list once."""
+    return cache(lambda name: context.read_text(f"/var/lib/dpkg/info/{name}.conffiles").split())
 
 
 CHANGES = FactSource("changes", _diff_from_baseline, is_slow=True)
@@ -207,8 +215,10 @@ def failed_probes(facts: Facts, source: FactSource[ProbeResults]) -> dict[str, s
 # -- Linking changes to findings
 
 MAX_LINKED_CHANGES = 3  # in the evidence of one finding
+MAX_SHOWN_LINES = 8  # of one changed file
 _NO_LIKELY_TOPIC = "(none)"  # as the first topic: the topics after it are merely possible
 _DAEMON_TOPICS = (_NO_LIKELY_TOPIC, "units", "engine", "disks", "ports", "kernel", "network")
+_STORAGE_TOPICS = (_NO_LIKELY_TOPIC, "names", "network", "certificates")
 #: The checks that see a symptom and not its cause, each with the topics that can cause it,
 #: likeliest first. All other checks report the cause and its fix, and are linked only to changes
 #: of the objects that they mention.
@@ -222,6 +232,7 @@ TOPICS_BY_CHECK: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
     (("use.tasks",), ("swarm", "disks", "engine", "network", "kernel")),
     (("use.ports",), ("network", "containers", "kernel")),
     (("use.packages",), ("packages", "certificates", "network", "names", "time")),
+    (("swarm.backups", "swarm.volumes"), _STORAGE_TOPICS),
     (("host.net.firewall", "host.net.mtu"), (_NO_LIKELY_TOPIC,)),
     (("host.clock.*",), ("time", "network")),
     (("host.net.peers", "swarm.overlay", "swarm.managers", "swarm.nodes"), ("network",)),
@@ -245,6 +256,11 @@ _ADDRESS = r"\b\d+(?:\.\d+){3}\b"
 _PORT = r"(?<![\w./])\d{2,5}(?![\w.])"
 _HOST = r"\b[a-z][\w-]*(?:\.[a-z][\w-]+)+"
 _ADDRESS_PORT_OR_HOST = re.compile(f"{_ADDRESS}|{_PORT}|{_HOST}")
+# Where a word is a host's name, even without a dot: in a URL, and in errors of Go, curl and ssh.
+_HOST_IN_ERROR = re.compile(
+    r"(?:://(?:\S*@)?|\blookup |resolve host(?:name)?:? )([a-z][\w.-]*\w)", re.IGNORECASE
+)
+_FAILED_LOOKUP = re.compile(error_texts.NO_SUCH_HOST, re.IGNORECASE)
 
 
 class Likelihood(IntEnum):
@@ -263,10 +279,13 @@ class Suspect:
     likelihood: Likelihood
     topic_rank: int  # the position of its topic among those of the check
     shared_keywords: int  # how many it has in common with the finding
+    lines: tuple[str, ...] = ()  # the changed lines that have a host or an address of the finding
 
 
 def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
     """Return the verdict, with the suspected changes in the evidence of its faults.
+
+    If a changed file is the likely cause of a fault without a known one, the fix reverts it.
 
     One change produces one finding: a fault in the layer `use` counts as explained if an earlier
     fault has the same likely cause.
@@ -287,8 +306,9 @@ def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
             suspects = [each for each in _named(suspects) if each.change["topic"] == "swarm"]
         elif _knows_its_cause(finding):
             suspects = _named(suspects)
-        elif suspects and suspects[0].likelihood != Likelihood.POSSIBLE and _topics_for(result):
-            cause = suspects[0].change["sentence"]
+        elif suspects and suspects[0].likelihood != Likelihood.POSSIBLE:
+            cause = suspects[0].change["sentence"] if _topics_for(result) else ""
+            finding = _with_revert(finding, suspects)
         if result.check.layer == "use" and cause in check_by_cause:
             results.append(replace(result, status="explained", reason=check_by_cause[cause]))
             continue
@@ -328,18 +348,59 @@ def _find_suspects(result: Result, finding: Finding, diff: BaselineDiff) -> list
     names = (*finding.keywords.split(), finding.service, *finding.nodes)
     quoted_names = [f'"{name}"' for name in names]  # see _is_named_in
     finding_text = " ".join((finding.cause, *finding.evidence, *quoted_names))
+    topics = _topics_for(result)
+    if finding.run:
+        return _rank_changes(_changes_during(finding.run, diff), finding_text, topics)
     dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
-    suspects = _rank_changes(diff["since"], f"{finding_text} {dependencies}", _topics_for(result))
-    if result.check.layer != "unit":
+    suspects = _rank_changes(diff["since"], f"{finding_text} {dependencies}", topics)
+    if result.check.layer == "unit":
+        # A daemon that exits closes its ports, so a port counts only if the error mentions it.
+        suspects = [
+            each for each in suspects if each.change["subject"] != "port" or each.shared_keywords
+        ]
+    if _named(suspects):
         return suspects
-    # A daemon that exits closes its ports, so a port counts only if the error mentions it.
-    suspects = [
-        each for each in suspects if each.change["subject"] != "port" or each.shared_keywords
-    ]
-    if not _named(suspects):
-        # A daemon reads its files only at its start, so a change before the baseline may show now.
-        return _rank_changes(diff["earlier"][::-1], finding_text, ())[:1] + suspects
+    # No probe shows that a daemon could start in the baseline, or that each name could be resolved.
+    latest = {change["name"]: change for change in diff["earlier"]}
+    newest_first = sorted(latest.values(), key=lambda change: -change["at"])
+    if result.check.layer == "unit":
+        return _rank_changes(newest_first, finding_text, ())[:1] + suspects
+    if "names" not in topics and _FAILED_LOOKUP.search(finding_text):
+        ranked = _rank_changes(newest_first, finding_text, ("names",))
+        return [each for each in ranked if each.lines][:1] + suspects
     return suspects
+
+
+def _changes_during(run: FailedRun, diff: BaselineDiff) -> list[ReportedChange]:
+    """Return the changes that are still in effect, from a job's last success up to its failure."""
+    if not run.worked_at:
+        return []
+    found = [each for each in diff["since"] if each["subject"] not in changes.VERSIONED_SUBJECTS]
+    for change in diff["earlier"]:
+        start, end = change.get("in_effect", (0.0, change["at"]))
+        if start <= run.worked_at < end and change["at"] <= run.failed_at:
+            found.append(change)
+    return found
+
+
+def _with_revert(finding: Finding, suspects: Sequence[Suspect]) -> Finding:
+    """Return a finding that names the likeliest suspect as its cause, and offers to revert it.
+
+    It stays as it is if its check is sure of the fix, or if the suspect is one guess of several.
+    """
+    first, *others = suspects
+    is_guess = not first.lines
+    has_rivals = is_guess and any(each.likelihood == first.likelihood for each in others)
+    if has_rivals or (finding.fix and finding.confidence == "proved" and not finding.run):
+        return finding
+    if first.lines and not finding.is_public:
+        cause = f"{first.change['name']} has changed, and since then {finding.cause}"
+        finding = replace(finding, cause=cause)
+    revert = reverts.revert_fix(first.change, is_guess=is_guess)
+    if not revert:
+        return finding
+    retry = finding.run.retry if finding.run else ()
+    return replace(finding, fix=tuple(dict.fromkeys((*revert, *finding.fix, *retry))))
 
 
 def _with_suspects(finding: Finding, suspects: Sequence[Suspect], diff: BaselineDiff) -> Finding:
@@ -348,7 +409,7 @@ def _with_suspects(finding: Finding, suspects: Sequence[Suspect], diff: Baseline
     after: list[str] = []
     for suspect in suspects[:MAX_LINKED_CHANGES]:
         lines = after if suspect.likelihood == Likelihood.POSSIBLE else before
-        lines.append(_evidence_line(suspect.change, diff))
+        lines += filter(None, (_evidence(suspect, diff), reverts.describe_rewriter(suspect.change)))
     if len(suspects) > MAX_LINKED_CHANGES:
         after.append(f"{len(suspects) - MAX_LINKED_CHANGES} more changes may have caused it")
     look = finding.look
@@ -385,12 +446,15 @@ def _rank_changes(
             continue
         topic = change["topic"]
         shared = int(_is_named_in(change, finding_text))
+        lines = _lines_named_in(change, finding_text) if topic in topics else ()
         if topic in topics or change["subject"] in _SUBJECTS_WITH_PORTS:
-            shared += len(_keywords(change["sentence"]) & _keywords(finding_text))
+            shared += len(lines)
+            if change["name"] != HOSTS_FILE:  # it says nothing about a port or a path
+                shared += len(_keywords(change["sentence"]) & _keywords(finding_text))
         if shared or topic in topics:
             likelihood = _likelihood(change, topics, is_named=shared > 0)
             topic_rank = topics.index(topic) if topic in topics else len(topics)
-            suspects.append(Suspect(change, likelihood, topic_rank, shared))
+            suspects.append(Suspect(change, likelihood, topic_rank, shared, lines))
     return sorted(
         suspects, key=lambda each: (each.likelihood, each.topic_rank, -each.shared_keywords)
     )
@@ -419,6 +483,17 @@ def _keywords(text: str) -> set[str]:
     return {*_ADDRESS_PORT_OR_HOST.findall(text), *_PATH.findall(text)} - {"0.0.0.0", "127.0.0.1"}
 
 
+def _lines_named_in(change: ReportedChange, finding_text: str) -> tuple[str, ...]:
+    """Return the changed lines of a file that have a host name or an address of the finding."""
+    lines = change.get("lines", [])
+    if change["name"] == HOSTS_FILE and _FAILED_LOOKUP.search(finding_text):
+        lines = [line for line in lines if line.startswith("-")]  # a new line cannot cause that
+    text = finding_text.lower()
+    hosts = {*re.findall(f"{_ADDRESS}|{_HOST}", text), *_HOST_IN_ERROR.findall(text)}
+    hosts -= {"0.0.0.0", "127.0.0.1"}
+    return tuple(line for line in lines if hosts & set(re.findall(r"\w[\w.-]*", line.lower())))
+
+
 def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     """Whether a finding names the changed object, its directory, or a path on that mount.
 
@@ -442,11 +517,19 @@ def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     return bool(re.search(pattern, finding_text))
 
 
-def _evidence_line(change: ReportedChange, diff: BaselineDiff) -> str:
+def _evidence(suspect: Suspect, diff: BaselineDiff) -> str:
+    """Return when and how something has changed. A file's lines follow, the likeliest first."""
+    change = suspect.change
+    text = change["sentence"]
+    if lines := list(dict.fromkeys((*suspect.lines, *change.get("lines", ())))):
+        shown = lines[:MAX_SHOWN_LINES]
+        if len(lines) > len(shown):
+            shown.append(f"and {len(lines) - len(shown)} more lines")
+        text = "\n".join((text.partition(": ")[0], *shown))
     if diff["sibling"]:
         # The peer may have failed or been removed since it published its digest.
         then = format_time(diff["well_at"])
-        return f"unlike on {diff['sibling']} when it was healthy, at {then}: {change['sentence']}"
+        return f"unlike on {diff['sibling']} when it was healthy, at {then}: {text}"
     if change["at"]:
-        return f"changed at {format_time(change['at'])}: {change['sentence']}"
-    return f"changed since {format_time(diff['well_at'])}: {change['sentence']}"
+        return f"changed at {format_time(change['at'])}: {text}"
+    return f"changed since {format_time(diff['well_at'])}: {text}"

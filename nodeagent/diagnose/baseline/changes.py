@@ -19,10 +19,13 @@ from nodeagent.core import json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.port_numbers import DNS_ADDRESS
-from nodeagent.core.redaction import redact, shorten
+from nodeagent.core.redaction import REDACTED, redact, shorten
+from nodeagent.diagnose.baseline.rewriters import find_rewriter, settings_in
 from nodeagent.diagnose.baseline.snapshots import (
     EMPTY_TEXT,
     ENGINE_BRIDGE,
+    TREES,
+    HistoryEntry,
     Item,
     ItemDifference,
     Snapshot,
@@ -35,11 +38,24 @@ from nodeagent.machine.swarm.services import short_image
 
 # -- Changes as JSON
 
+VERSIONED_SUBJECTS = ("file", "package")  # whose changes may show only when they are next used
+MAX_VERSIONS = 200
+_COMMENT = re.compile(r"(?m)^[ \t]*(# .*|#)?\n")  # without a space, it may be `#!` or `#include`
 _ACCEPTING_RULE = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|counter)$)")
 _BLOCKING_RULE = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
 
 
-class ReportedChange(TypedDict):
+class _FileDetails(TypedDict, total=False):
+    """What is known about a changed file. Bundles of release 0.7.0 lack these keys."""
+
+    lines: list[str]  # `+new line` and `-old line`, without secrets
+    rewriter: str  # a key of REWRITERS
+    package: str  # whose installation has made the change
+    revert_to: float  # the time of a snapshot with the old version; absent if it is not restorable
+    in_effect: list[float]  # from when and until when the old version was, in s since 1970
+
+
+class ReportedChange(_FileDetails):
     """A difference with its description. The keys are part of the format of bundles."""
 
     subject: str
@@ -61,7 +77,7 @@ def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> lis
         seen_at, seen = first_seen.get((difference.subject, difference.name), (0.0, None))
         after = difference.after
         is_the_same = (seen and seen.value) == (after and after.value)
-        changes.append(report_difference(difference, seen_at if is_the_same else 0.0))
+        changes.append(report_difference(difference, seen_at if is_the_same else 0.0, at))
     return sorted(changes, key=lambda change: change["at"] or float("inf"))
 
 
@@ -75,17 +91,66 @@ def recorded_changes(history: SnapshotHistory) -> list[ReportedChange]:
     return changes
 
 
-def report_difference(difference: ItemDifference, seen_at: float) -> ReportedChange:
-    """Describe a difference that was first seen at `seen_at` (0: now)."""
-    made_at = difference.after.at if difference.after else 0.0
-    return {
-        "subject": difference.subject,
-        "name": difference.name,
+def earlier_versions(
+    history: SnapshotHistory, current: Snapshot, now: float
+) -> list[ReportedChange]:
+    """Return how files and packages differ from each of their recorded versions, oldest first.
+
+    A backup, or a daemon's start, may fail long after a change has become part of the baseline.
+    What matters then is the difference from the version with which it last worked.
+    """
+    unrecorded = HistoryEntry(history.next_snapshot_time(0), compare(history.latest, current))
+    changed_at: dict[tuple[str, str], float] = {}
+    versions = []
+    for entry in (*history.entries, unrecorded):
+        for difference in without_implied(entry.differences):
+            subject, name, _, after = difference
+            if subject in VERSIONED_SUBJECTS and subject in current and topic_of_name(name):
+                until = (after and after.at) or (now if entry is unrecorded else entry.at)
+                in_effect = [changed_at.get((subject, name), 0.0), until]
+                versions.append((difference, entry.at - 1, in_effect))
+                changed_at[subject, name] = until
+    changes = []
+    for (subject, name, before, _), snapshot_at, in_effect in versions[-MAX_VERSIONS:]:
+        present = current[subject].get(name)
+        if (before and before.value) != (present and present.value):
+            change = report_difference(
+                ItemDifference(subject, name, before, present), 0.0, snapshot_at
+            )
+            change["at"], change["in_effect"] = changed_at[subject, name], in_effect
+            changes.append(change)
+    return changes
+
+
+def report_difference(
+    difference: ItemDifference, seen_at: float, snapshot_at: float = 0.0
+) -> ReportedChange:
+    """Describe a difference that was first seen at `seen_at` (0: now).
+
+    `snapshot_at` is the time of this node's snapshot with the earlier side, if it may be reverted.
+    """
+    subject, name, before, after = difference
+    change: ReportedChange = {
+        "subject": subject,
+        "name": name,
         "topic": _topic_of_difference(difference),
         "sentence": describe_change(difference),
-        "at": made_at or seen_at,
+        "at": (after.at if after else 0.0) or seen_at,
         "is_harmless": _is_harmless(difference),
     }
+    if subject == "file":
+        change["lines"] = _changed_lines(difference)
+        change["rewriter"] = find_rewriter(name, (before, after))
+        if snapshot_at and name.startswith(TREES) and is_restorable(before, after):
+            change["revert_to"] = snapshot_at
+    return change
+
+
+def is_restorable(before: Item | None, present: Item | None) -> bool:
+    """Whether a snapshot has all that is needed to revert a file."""
+    if present and present.value.endswith("directory"):
+        return False
+    return before is None or bool(before.detail) or " -> " in before.value
 
 
 def _is_harmless(difference: ItemDifference) -> bool:
@@ -97,6 +162,9 @@ def _is_harmless(difference: ItemDifference) -> bool:
         if after is None:
             return bool(_BLOCKING_RULE.search(name)) or " -P " in name
         return bool(_ACCEPTING_RULE.search(name))
+    if subject == "file" and before and after and before.detail and after.detail:
+        has_same_access = before.value.split()[:2] == after.value.split()[:2]
+        return has_same_access and _COMMENT.sub("", before.detail) == _COMMENT.sub("", after.detail)
     is_directory = (after or before or ("",))[0].endswith("directory")
     if subject == "file" and is_directory and name.startswith(("/etc/", "/run/")):
         return before is None or after is None  # the files in it are reported themselves
@@ -107,6 +175,13 @@ def _is_harmless(difference: ItemDifference) -> bool:
 
 MAX_LINES = 4  # of a file, in the message about it
 MAX_CHARACTERS = 300
+# Files are kept only if `redact` finds nothing in them. It cannot take the word after `password`
+# for a secret in prose, but in a configuration file it is one. Any variable may be a secret too.
+_SECRET_SETTING = re.compile(
+    r"(?i)((?:pass(?:word|phrase)?|psk|secret|token|key\d?|pw|community)[\"']?[\s=:]+).+"
+)
+_VARIABLE = re.compile(r"((?:export )?(?!PATH=|(?i:\w+_proxy)=)\w+=).+")
+_VARIABLE_FILES = ("/etc/environment", "/etc/default/", "/etc/profile")
 _SUBJECT_TITLES = {
     "iptables": "firewall:",
     "nft": "firewall: nft",
@@ -123,7 +198,7 @@ def describe_change(difference: ItemDifference) -> str:
         before = before and Item(short_image(before.value))
         after = after and Item(short_image(after.value))
     if subject == "file":
-        description = _describe_file_change(before, after)
+        description = _describe_file_change(difference)
     elif before is None:
         description = f"is new: {after.value}" if after and after.value else "is new"
     elif after is None:
@@ -135,14 +210,14 @@ def describe_change(difference: ItemDifference) -> str:
     return shorten(f"{title} {description}", MAX_CHARACTERS)
 
 
-def _describe_file_change(before: Item | None, after: Item | None) -> str:
+def _describe_file_change(difference: ItemDifference) -> str:
+    _, _, before, after = difference
     if after is None:
         return "is gone"
+    lines = "; ".join(_changed_lines(difference)[:MAX_LINES])
     mode, owner, content = f"{after.value} ".split(" ", 2)
     if before is None:
-        content_summary = _changed_lines("", after.detail) or (
-            content if content.startswith("->") else ""
-        )
+        content_summary = lines or (content if content.startswith("->") else "")
         return f"is new: {content_summary.strip()}" if content_summary else "is new"
     old_mode, old_owner, old_content = f"{before.value} ".split(" ", 2)
     if content == old_content:
@@ -153,7 +228,6 @@ def _describe_file_change(before: Item | None, after: Item | None) -> str:
         return f"is {_describe_file_type(content)}, and was {_describe_file_type(old_content)}"
     if after.detail == EMPTY_TEXT:
         return "was emptied"
-    lines = _changed_lines(before.detail, after.detail) if before.detail and after.detail else ""
     return f"was edited: {lines}" if lines else "was edited"
 
 
@@ -163,16 +237,24 @@ def _describe_file_type(content: str) -> str:
     return "a directory" if content.startswith("directory") else "a file"
 
 
-def _changed_lines(before: str, after: str) -> str:
-    """Return the difference between two texts as `+new line; -old line`, without comments."""
-    old, new = (text.strip(EMPTY_TEXT).splitlines() for text in (before, after))
+def _changed_lines(difference: ItemDifference) -> list[str]:
+    """Return `+new line` and then `-old line` for a file, without comments and secrets.
+
+    Returns [] if the text of either version was not kept.
+    """
+    _, path, before, after = difference
+    texts = [item.detail if item else EMPTY_TEXT for item in (before, after)]
+    if not all(texts):
+        return []
+    old, new = map(settings_in, texts)
     lines = []
     for line in list(difflib.unified_diff(old, new, n=0))[2:]:
-        text = " ".join(line[1:].split())
-        if line.startswith(("+", "-")) and text and not text.startswith(("#", "//")):
-            lines.append(f"{line[0]}{text}")
-    lines.sort(key=lambda line: line[0])  # added lines first
-    return "; ".join(lines[:MAX_LINES])
+        if line.startswith(("+", "-")):
+            text = _SECRET_SETTING.sub(rf"\1{REDACTED}", line[1:])
+            if path.startswith(_VARIABLE_FILES) and (variable := _VARIABLE.match(text)):
+                text = variable[1] + REDACTED
+            lines.append(shorten(line[0] + text, MAX_CHARACTERS))
+    return sorted(lines, key=lambda line: line[0])
 
 
 # -- Topics

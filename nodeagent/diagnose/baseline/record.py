@@ -10,8 +10,14 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.quantities import DAY_S
-from nodeagent.diagnose.baseline import baseline, changes
-from nodeagent.diagnose.baseline.snapshots import EMPTY_TEXT, Snapshot, SnapshotHistory, compare
+from nodeagent.diagnose.baseline import baseline, changes, rewriters
+from nodeagent.diagnose.baseline.snapshots import (
+    EMPTY_TEXT,
+    Item,
+    Snapshot,
+    SnapshotHistory,
+    compare,
+)
 from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.diagnose.steps import query_step_states
 from nodeagent.machine import local_host, polling
@@ -222,31 +228,25 @@ def cluster_changes(context: Context, host: Host, since: float | None) -> list[N
 def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) -> str:
     """Revert a file to an earlier snapshot, keep a copy of it, and return a message for the user.
 
-    Raises RefusedError if the earlier snapshot does not have what is needed for that.
+    If the file is generated from a template, the template gets the same lines. Raises RefusedError
+    if the earlier snapshot does not have what is needed.
     """
     before = earlier.get("file", {}).get(str(path))
     present = current.get("file", {}).get(str(path))
     if before is None and present is None and host.files.exists(path):
         raise RefusedError(f"{path} is in no snapshot: only files below /etc can be reverted")
-    if (before and before.value) == (present and present.value):
-        return f"{path} is as it was"
-    is_restorable = before is None or before.detail or " -> " in before.value
-    if not is_restorable or (present and present.value.endswith("directory")):
+    has_changed = (before and before.value) != (present and present.value)
+    if has_changed and not changes.is_restorable(before, present):
         raise RefusedError(f"the text of {path} was not kept: restore it from a backup")
 
-    copy = ""
-    if present is not None:
-        copy_stem = paths.REVERTED_FILES / path.relative_to("/")
-        copies = sum(
-            name.startswith(f"{copy_stem.name}.") for name in host.files.names(copy_stem.parent)
-        )
-        copy = f"{copy_stem}.{copies + 1}"
-        host.files.make_private_directory(paths.REVERTED_FILES)
-        host.systemd.execute("mkdir", "-p", str(copy_stem.parent))
-        host.systemd.execute("cp", "-aT", "--backup=numbered", str(path), copy)
+    # The template comes first: after a kill in between, the next boot completes the revert.
+    notes = _outlast_rewriter(host, path, before, present)
+    if not has_changed:
+        return "\n".join((f"{path} is as it was", *notes))
+    copy = _keep_copy(host, path) if present else ""
     if before is None:
         host.files.remove(path)
-        return f"{path} was removed again; a copy is in {copy}"
+        return "\n".join((f"{path} was removed again; a copy is in {copy}", *notes))
     mode, owner, content = before.value.split(" ", 2)
     if content.startswith("-> "):
         host.files.link(path, Path(content.removeprefix("-> ")))
@@ -255,4 +255,38 @@ def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) ->
             host.files.remove(path)  # or the link's target would be overwritten
         host.files.write(path, before.detail.strip(EMPTY_TEXT), int(mode, 8))
         host.systemd.execute("chown", owner, str(path))
-    return f"{path} is as it was" + (f"; the replaced file is in {copy}" if copy else "")
+    message = f"{path} is as it was" + (f"; the replaced file is in {copy}" if copy else "")
+    return "\n".join((message, *notes))
+
+
+def _outlast_rewriter(
+    host: Host, path: Path, before: Item | None, present: Item | None
+) -> list[str]:
+    """Edit the template of a generated file; return what the user has to know about its program."""
+    rewriter = rewriters.REWRITERS.get(rewriters.find_rewriter(str(path), (present, before)))
+    if rewriter is None:
+        return []
+    notes = [f"{path} {rewriter.sentence}"]
+    if rewriter.opt_out:
+        return [*notes, f"to stop that: {rewriter.opt_out}"]
+    template = Path(rewriter.template)
+    old_text = host.files.read(template) if rewriter.template else None
+    if old_text is None or before is None or not before.detail:
+        return notes
+    new_text = rewriters.edit_template(old_text, before.detail, host.files.read(path) or "")
+    if new_text != old_text:
+        copy = _keep_copy(host, template)
+        host.files.write(template, new_text, None)
+        notes.append(f"that template now has these lines too; the replaced one is in {copy}")
+    return notes
+
+
+def _keep_copy(host: Host, path: Path) -> str:
+    """Copy a file to a new name below REVERTED_FILES, and return that name."""
+    stem = paths.REVERTED_FILES / path.relative_to("/")
+    copies = sum(name.startswith(f"{stem.name}.") for name in host.files.names(stem.parent))
+    copy = f"{stem}.{copies + 1}"
+    host.files.make_private_directory(paths.REVERTED_FILES)
+    host.systemd.execute("mkdir", "-p", str(stem.parent))
+    host.systemd.execute("cp", "-aT", "--backup=numbered", str(path), copy)
+    return copy

@@ -24,7 +24,16 @@ from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
 from nodeagent.shared.data_risks import DataRisk, find_risks
 from nodeagent.shared.disruption import UNEVEN_ADVICE, by_service, describe_stopped
-from nodeagent.shared.findings import DATA_CHECK, Check, Facts, Finding, join_first, note, warning
+from nodeagent.shared.findings import (
+    DATA_CHECK,
+    Check,
+    Facts,
+    FailedRun,
+    Finding,
+    join_first,
+    note,
+    warning,
+)
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records.backup_records import (
     BEFORE_COMMAND,
@@ -275,6 +284,8 @@ def _check_postponed(facts: Facts) -> Iterator[Finding]:
 
 # -- Cluster backups
 
+BACK_UP_NOW = (safe("nodeagent backup --now"),)
+
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
     """Find backups that are overdue, not sent, incomplete or about to be deleted.
@@ -287,14 +298,14 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
     if facts[STATUS].get("state") != "ready":
         return
     now = facts[CLOCK]["now"]
-    yield from _check_last_backup(summary, now)
+    yield from _check_last_backup(facts, summary, now)
     if summary.expiring:
         yield warning(cause=status_message.describe_expiring(summary, now), is_persistent=True)
     if summary.volumes:
         yield note(cause=backup_volumes.describe_missing(summary.volumes))
 
 
-def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
+def _check_last_backup(facts: Facts, summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
     is_unsent &= is_overdue(summary.every_s, summary.sent_at, now)
     if is_backup_overdue(summary, now) or (summary.error and is_unsent):
@@ -303,7 +314,13 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
         cause = "the last backup lacks your files, because backups.before has failed"
     else:
         return
-    yield warning(cause=cause, fix=(safe("nodeagent backup --now"),), is_persistent=True)
+    finding = warning(cause=cause, fix=BACK_UP_NOW, is_persistent=True)
+    if summary.error and is_unsent:
+        # Workers read the summary, so it lacks restic's error. The volumes have the same storage.
+        storage_error = VolumeReport.parse(facts.known(REPORT)).error
+        run = FailedRun(summary.sent_at, summary.taken_at)
+        finding = replace(finding, run=run, keywords=storage_error)
+    yield finding
 
 
 # -- Volume backups
@@ -328,6 +345,19 @@ def _read_report(context: Context) -> str:
 REPORT = FactSource("swarm.volumes", _read_report)
 
 
+def _failed_backup_finding(report: VolumeReport, *, is_server: bool) -> Finding:
+    evidence = [report.error]
+    if not is_server:
+        evidence.append("this warning lasts until the next backup, which a server can start now")
+    worked_at = max((volume.taken_at for volume in report.volumes), default=0.0)
+    return warning(
+        cause=_CAUSES[report.problem],
+        evidence=tuple(evidence),
+        run=FailedRun(worked_at, report.started_at, BACK_UP_NOW if is_server else ()),
+        is_persistent=True,
+    )
+
+
 def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
     report = VolumeReport.parse(facts.if_collected(REPORT, ""))
     if damage := report.maintenance.damage:
@@ -337,8 +367,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
             is_persistent=True,
         )
     if report.error:
-        cause = _CAUSES[report.problem]
-        yield warning(cause=cause, evidence=(report.error,), is_persistent=True)
+        yield _failed_backup_finding(report, is_server=facts[SPEC].get("role") == "server")
         return
     summary = BackupSummary.parse(facts.if_collected(BACKUPS, "")) or BackupSummary()
     now = facts[CLOCK]["now"]

@@ -31,6 +31,7 @@ from nodeagent.diagnose.baseline.baseline import (
     find_baseline,
     run_due_probes,
 )
+from nodeagent.diagnose.baseline.rewriters import HOSTS_FILE
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently, parse_json_object
 from nodeagent.diagnose.engine.data_root import (
     container_directory,
@@ -48,7 +49,6 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import restarts, safe
 
-HOSTS_FILE = "/etc/hosts"
 DNS_SOURCES = ("dns", "resolve")  # the sources in nsswitch.conf(5) that lead to Consul
 IN_CONTAINER_PREFIX = "in "  # the prefix of DNS probes that run in a container's network
 

@@ -72,14 +72,12 @@ BREAKING_CHANGES = (
         resolved_with("DNSOverTLS=yes"),
         "use.names",
         ("DNSOverTLS=yes",),
-        undo=f"rm {RESOLVED_FILE}; {RESTART_RESOLVED}",
     ),
     BreakingChange(
         "dnssec-alike",
         resolved_with("DNSSEC=yes"),
         "use.names",
         ("mine.conf", "DNSSEC=yes"),
-        undo=f"rm {RESOLVED_FILE}; {RESTART_RESOLVED}",
     ),
     BreakingChange(
         "dead-name-server",
@@ -150,14 +148,12 @@ BREAKING_CHANGES = (
         "sed -i s/:8000/:9/ /etc/apt/sources.list",
         "use.packages",
         ("Failed to fetch", "/etc/apt/sources.list was edited"),
-        undo="nodeagent changes --revert /etc/apt/sources.list",
     ),
     BreakingChange(
         "a-hook-that-fails",
         f"""echo 'APT::Update::Pre-Invoke {{"/usr/local/bin/gone";}};' >{HOOK}""",
         "use.packages",
         (f"a hook in {HOOK} fails", "/usr/local/bin/gone: not found"),
-        undo=f"rm {HOOK}",
     ),
     BreakingChange(
         "names-that-only-containers-miss",

@@ -50,6 +50,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"nodeagent push \S+$", "changes one node at a time, and reverts one that fails"),
     (r"nodeagent update \S+ --now$", "updates one node at a time, and stops if one fails"),
     (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
+    (r"nodeagent changes --revert \S+ --since \S+$", "keeps a copy, and the time is fixed"),
     (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
     (r"(rm|mv) \S+/node-token.json", "a worker asks for another one"),
     (r"find -L /proc/\S+ .*-links 0 -inum \d+ -exec truncate ", "only a log that has no name"),

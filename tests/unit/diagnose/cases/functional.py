@@ -52,7 +52,8 @@ def failing(node: str, *, is_elsewhere: bool = False) -> dict[str, Any]:
 def changed(
     *differences: ItemDifference, earlier: bool = False, sibling: str = ""
 ) -> dict[str, Any]:
-    changes = [baseline_changes.report_difference(difference, 0) for difference in differences]
+    revert_to = 0 if sibling else BASELINE_AT
+    changes = [baseline_changes.report_difference(each, 0, revert_to) for each in differences]
     lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
     return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 
