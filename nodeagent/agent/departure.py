@@ -386,8 +386,8 @@ def _swarm_nodes(state: DepartureState) -> list[SwarmNode]:
 # -- Shared plans
 
 
-def demote(own: SwarmNode) -> Plan:
-    return change(DemoteThisNode(own.id, own.name))
+def demote(own: SwarmNode, *, has_tasks: bool = False) -> Plan:
+    return change(DemoteThisNode(own.id, own.name, has_tasks))
 
 
 def start_system_engine(state: DepartureState) -> Plan | None:

@@ -168,7 +168,7 @@ def _stop_managing(state: DepartureState) -> Plan | None:
     """Demote this node to a worker in the Swarm, and wait until that has taken effect."""
     own = state.own_swarm_node
     if own is not None and own.role == "manager":
-        return demote(own)
+        return demote(own, has_tasks=state.tasks > 0)
     if state.swarm is not None and state.swarm.is_manager:
         return wait(AWAITED_DEMOTION)
     return None

@@ -284,6 +284,7 @@ MANAGER_MISMATCH = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
 CONSUL_DENIAL = RUN / "consul-denial"  # a worker's Consul denies a token that the servers accept
 STALE_NODE_STATUS = RUN / "unheard"  # the Swarm wrongly lists nodes as down, or under other names
+LONG_HEARTBEAT = RUN / "long-heartbeat"  # a demotion has lengthened the dispatcher heartbeat
 MTU_MISMATCH = RUN / "mtu-doubt"  # the interface's MTU differs from OWN_MTU
 HOSTNAME_MISMATCH = RUN / "misnamed"  # the Swarm has another name for this node
 REQUEST_SEEN = RUN / "request-seen"  # Consul's leader has not answered a worker's request

@@ -107,6 +107,7 @@ class SwarmInfo:
     managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
     data_path_port: int = field(default=0, compare=False)  # VXLAN's; managers only
     certificate_life_s: int = field(default=0, compare=False)  # of new ones; managers only
+    heartbeat_ns: int = field(default=0, compare=False)  # the dispatcher's period; managers only
     has_stale_error: bool = False  # it is active again, but `docker info` still shows `error`
 
 

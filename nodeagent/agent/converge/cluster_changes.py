@@ -19,6 +19,7 @@ from dataclasses import field
 from typing import ClassVar
 
 from nodeagent.agent.converge.changes import renew_lock_session, try_until_success
+from nodeagent.agent.converge.dispatcher_heartbeat import extend_own_deadline
 from nodeagent.agent.converge.retirement import retire_jobs_on
 from nodeagent.agent.converge.swarm_copies import refuse_last_copy
 from nodeagent.core import json_text
@@ -448,11 +449,14 @@ class DemoteThisNode:
 
     node_id: str
     node: str  # its name, for the message
+    has_tasks: bool = False  # that have to keep running
 
     def __str__(self) -> str:
         return f"demote {self.node}: others are the managers now"
 
     def apply(self, host: Host) -> None:
+        if self.has_tasks:
+            extend_own_deadline(host)
         host.engine.swarm_demote_self(self.node_id)
 
 

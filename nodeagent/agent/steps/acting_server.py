@@ -49,6 +49,8 @@ class MembersState:
     catalogue: Mapping[str, str] = field(default_factory=dict)  # each node's registered id
     failed_foreign_members: tuple[str, ...] = ()  # in gossip, but not nodes, and without services
     join_tokens: tuple[Secret, ...] = ()  # the Swarm's, a worker's first; none for a classic one
+    original_heartbeat_ns: int = 0  # while a demotion has lengthened the Swarm's period
+    long_heartbeat: GracePeriod = GracePeriod(paths.LONG_HEARTBEAT)
     min_quorum: int = 0  # how many voters Consul keeps, dead ones included
     tasks: Mapping[str, int] = field(default_factory=dict)  # left on nodes that leave, by Swarm id
     # The provider's objection to removing a node, by its name; "" for no objection. Nodes that it

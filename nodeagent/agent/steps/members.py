@@ -28,6 +28,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Annotated
 
+from nodeagent.agent.converge import dispatcher_heartbeat
 from nodeagent.agent.converge.changes import Change, CutConnections
 from nodeagent.agent.converge.cluster_changes import (
     ChangeSwarmNode,
@@ -125,6 +126,10 @@ def observe(spec: NodeSpec, host: Host) -> MembersState | None:
     state = replace(state, stale_status=GracePeriod.observe(host, paths.STALE_NODE_STATUS))
     if state.acting != state.node:
         return state
+    if engine is not None:
+        period_ns = dispatcher_heartbeat.original_period_ns(engine.swarm)
+        grace = GracePeriod.observe(host, paths.LONG_HEARTBEAT)
+        state = replace(state, original_heartbeat_ns=period_ns, long_heartbeat=grace)
     return _observe_on_acting_server(spec, host, state, is_classic=is_classic)
 
 
@@ -188,6 +193,9 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
+    changes += dispatcher_heartbeat.restore_if_abandoned(
+        state.original_heartbeat_ns, state.long_heartbeat
+    )
     changes += mtu.record_smallest(spec, state.registered, state.entries)
     changes += _update_absence_records(spec, state)
     changes += _forget_lost_servers(spec, state)

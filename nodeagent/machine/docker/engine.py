@@ -216,11 +216,20 @@ class DockerDaemon:
             client.unlock_swarm(key.reveal())
 
     def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
+        self._change_swarm("CAConfig", {"NodeCertExpiry": life_s * 10**9}, labels)
+
+    def swarm_set_heartbeat(self, period_ns: int, labels: Mapping[str, str | None]) -> None:
+        self._change_swarm("Dispatcher", {"HeartbeatPeriod": period_ns}, labels)
+
+    def _change_swarm(
+        self, section: str, values: JsonObject, labels: Mapping[str, str | None]
+    ) -> None:
         with self._call("change the Swarm on") as client, _ignore_version_conflict():
             swarm = client.inspect_swarm()
             spec = swarm["Spec"]  # the whole spec: the Engine resets omitted fields
-            spec["CAConfig"]["NodeCertExpiry"] = life_s * 10**9
-            spec["Labels"] = {**(spec.get("Labels") or {}), **labels}
+            spec[section].update(values)
+            merged = {**(spec.get("Labels") or {}), **labels}
+            spec["Labels"] = {key: value for key, value in merged.items() if value is not None}
             client.update_swarm(version=swarm["Version"]["Index"], swarm_spec=spec)
 
     def swarm_rotate_tokens(self) -> None:

@@ -114,6 +114,9 @@ class SwarmEngine(Protocol):
     def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
         """Set the validity of new certificates, and add labels to the Swarm; managers only."""
 
+    def swarm_set_heartbeat(self, period_ns: int, labels: Mapping[str, str | None]) -> None:
+        """Set the dispatcher's heartbeat period, and labels of the Swarm; None removes one."""
+
     def swarm_rotate_tokens(self) -> None:
         """Replace both join tokens, which invalidates the old ones; managers only."""
 
@@ -197,8 +200,7 @@ class SwarmEngine(Protocol):
 
         No thread of this process calls a daemon meanwhile. A request that is under way when the
         manager leaves Raft gets no response, and delays the manager's shutdown by 8 s. The node
-        sends no heartbeats during that time, so the leader may count it as down and replace its
-        tasks.
+        sends no heartbeats during that time: see `agent/converge/dispatcher_heartbeat.py`.
         """
 
     def swarm_remove_node(self, node_id: str) -> None:

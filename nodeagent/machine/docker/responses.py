@@ -46,6 +46,7 @@ def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
         # A Swarm that was created before Engine 19.03 has none.
         data_path_port=int(cluster.get("DataPathPort") or VXLAN_PORT) if cluster.get("ID") else 0,
         certificate_life_s=int((spec.get("CAConfig") or {}).get("NodeCertExpiry") or 0) // 10**9,
+        heartbeat_ns=int((spec.get("Dispatcher") or {}).get("HeartbeatPeriod") or 0),
         managers=tuple(
             sorted(_text_field(each, "Addr") for each in swarm.get("RemoteManagers") or ())
         ),

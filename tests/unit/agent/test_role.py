@@ -183,6 +183,36 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     converge(world)
 
 
+@pytest.mark.parametrize("is_resumed", [True, False])
+def test_the_heartbeat_period_is_restored_after_an_interrupted_demotion(
+    is_resumed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = busy_cluster()
+    server = world.machines["server13"]
+    [swarm] = world.swarms.values()
+    swarm.heartbeat_ns, labels = 7 * 10**9, swarm.labels
+    set_heartbeat = server.engine.swarm_set_heartbeat
+
+    def die_afterwards(*arguments) -> None:
+        set_heartbeat(*arguments)
+        raise Killed
+
+    server.spec = WORKER
+    monkeypatch.setattr(server.engine, "swarm_set_heartbeat", die_afterwards)
+    with pytest.raises(Killed):
+        turned(world, server, tmp_path)
+    monkeypatch.undo()
+    acting = world.machines["server11"]
+    cycle(acting)
+    assert swarm.heartbeat_ns == 20 * 10**9, "the demotion may still be under way"
+    if is_resumed:
+        turned(world, server, tmp_path)
+    else:
+        acting.clock.wait(60)
+        cycle(acting)
+    assert (swarm.heartbeat_ns, swarm.labels) == (7 * 10**9, labels)
+
+
 def test_a_server_that_is_needed_stays_one(tmp_path: Path) -> None:
     world = busy_cluster()
     world.machines["server11"].lose_power()

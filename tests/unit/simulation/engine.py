@@ -259,6 +259,7 @@ class FakeEngine:
             has_stale_error=self.has_stale_error,
             managers=tuple(f"{each.address}:2377" for each in self._raft_members(swarm)),
             certificate_life_s=swarm.certificate_life_s,
+            heartbeat_ns=swarm.heartbeat_ns,
         )
 
     def _raft_members(self, swarm: Swarm) -> list[SwarmNode]:
@@ -570,6 +571,12 @@ class FakeEngine:
     def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
         swarm = self._require_manager()
         swarm.certificate_life_s, swarm.labels = life_s, {**swarm.labels, **labels}
+
+    def swarm_set_heartbeat(self, period_ns: int, labels: Mapping[str, str | None]) -> None:
+        swarm = self._require_manager()
+        merged = {**swarm.labels, **labels}
+        swarm.labels = {key: value for key, value in merged.items() if value is not None}
+        swarm.heartbeat_ns = period_ns
 
     def swarm_tokens(self) -> tuple[str, str]:
         return self._require_manager().tokens

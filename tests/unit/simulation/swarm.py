@@ -25,6 +25,7 @@ class Swarm:
     outside_raft: set[str] = field(default_factory=set)  # ids of managers lost to a forced new raft
     continued_from: set[str] = field(default_factory=set)  # managers that were made the only one
     certificate_life_s: int = 90 * 86400
+    heartbeat_ns: int = 5 * 10**9
     drained: set[str] = field(default_factory=set)
     paused: set[str] = field(default_factory=set)
     orchestrator: Orchestrator = field(default_factory=Orchestrator)  # services and their tasks
