@@ -74,6 +74,8 @@ class Ages:
 
     now: float  # by a manager's clock
     measured: Mapping[float, float] = field(default_factory=dict)  # by `watch`, for each timestamp
+    # For the nodes that may have just returned, by their ids: the latest time of that return.
+    returned_by: Mapping[str, float] = field(default_factory=dict)
 
     def is_future(self, timestamp: float) -> bool:
         return timestamp > self.now + MAX_SKEW_S
@@ -96,9 +98,11 @@ class Ages:
 # -- The state of a service
 
 
-def states_of(swarm: SwarmListing, now: float) -> dict[str, ServiceState]:
-    """Return the state of each service by its id; `now` is by a manager's clock."""
-    return _states(swarm, Ages(now))
+def states_of(
+    swarm: SwarmListing, now: float, returned_by: Mapping[str, float] | None = None
+) -> dict[str, ServiceState]:
+    """Return the state of each service by its id; the arguments are those of `Ages`."""
+    return _states(swarm, Ages(now, returned_by=returned_by or {}))
 
 
 def _states(swarm: SwarmListing, ages: Ages) -> dict[str, ServiceState]:
@@ -130,8 +134,15 @@ def state_of(swarm: SwarmListing, service: SwarmService, ages: Ages) -> ServiceS
 
 
 def _stable_for(swarm: SwarmListing, task: SwarmTask, ages: Ages) -> float:
-    """A node that has just returned may not have reported yet that its tasks are gone."""
-    return min(ages.of_state(task), ages.of(swarm.node_of(task).updated_at))
+    """A node that has just returned may not have reported yet that its tasks are gone.
+
+    Its return changes its `UpdatedAt`. So does each restart of a task that is the node's only one
+    in an overlay network, so later changes do not count.
+    """
+    if task.node_id not in ages.returned_by:
+        return ages.of_state(task)
+    returned_at = min(swarm.node_of(task).updated_at, ages.returned_by[task.node_id])
+    return min(ages.of_state(task), ages.of(returned_at))
 
 
 def _current_slots(swarm: SwarmListing, service: SwarmService) -> list[Slot]:
@@ -375,6 +386,7 @@ def watch(
     does not delay "up": there is also a listing at the moment when the last service has settled.
     """
     happened_s: dict[float, float] = {}  # for each timestamp, on the scale of `waited_s`
+    returned_by: dict[str, float] = {}  # from the listing since which each node has been ready
     previous_s = -math.inf
     stable_at_s = -math.inf
 
@@ -387,11 +399,14 @@ def watch(
         listing, now = read()
         timestamps = {task.updated_at for task in listing.tasks}
         timestamps |= {node.updated_at for node in listing.nodes}
+        ready = [node for node in listing.nodes if node.state == "ready"]
+        returned_by = {node.id: returned_by.get(node.id, node.updated_at) for node in ready}
+        timestamps |= set(returned_by.values())
         for timestamp in timestamps - happened_s.keys():
             happened_s[timestamp] = max(waited_s - max(now - timestamp, 0.0), previous_s)
         previous_s = waited_s
         measured = {timestamp: waited_s - happened_s[timestamp] for timestamp in timestamps}
-        ages = Ages(now, measured)
+        ages = Ages(now, measured, returned_by)
         states = _states(listing, ages)
         stable_at_s = waited_s + _time_to_settle(listing, states, ages)
         yield listing, states, waited_s

@@ -149,6 +149,7 @@ class UpdateSlot:
     check_serial: Annotated[int, json_records.Key("look")] = 0
     is_forced: bool = False  # the node is drained even if services have data there
     release: str = ""  # the newest nodeagent that a server offers to all, as `VERSION SHA256`
+    returned_at: float = 0.0  # when the phase `return` began, in s since 1970
 
     def dump(self) -> str:
         return json_records.dump(self)

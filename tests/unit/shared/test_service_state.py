@@ -196,9 +196,33 @@ def test_the_state_of_a_service_that(case: str) -> None:
 def test_the_task_of_a_node_that_was_away_proves_nothing_yet(
     node: SwarmNode, expected: str
 ) -> None:
-    assert (
-        states_of(SwarmListing([service()], [task()], [node, BIRCH]), NOW)["web"].state == expected
+    listing = SwarmListing([service()], [task()], [node, BIRCH])
+    assert states_of(listing, NOW, {"alder": NOW})["web"].state == expected
+
+
+@pytest.mark.parametrize("returned_by", [{}, {"alder": NOW - 11}])
+def test_a_node_that_changes_without_having_been_away_keeps_its_services_up(returned_by) -> None:
+    changed = SwarmNode("alder", "alder", "worker", "ready", updated_at=NOW - 1)
+    listing = SwarmListing([service()], [task()], [changed])
+    assert states_of(listing, NOW, returned_by)["web"].state == "up"
+
+
+@pytest.mark.parametrize(("away_at_s", "up_after_s"), [(None, 10), (4, 15)])
+def test_a_crashing_neighbour_does_not_prolong_the_wait(away_at_s, up_after_s: int) -> None:
+    """Each of its restarts changes the node's `UpdatedAt`."""
+    clock = FakeClock()
+    began = clock.monotonic()
+
+    def read() -> tuple[SwarmListing, float]:
+        waited_s = clock.monotonic() - began
+        state = "unknown" if waited_s == away_at_s else "ready"
+        node = SwarmNode("alder", "alder", "worker", state, updated_at=NOW + waited_s)
+        return SwarmListing([service()], [task()], [node]), NOW + waited_s
+
+    left = service_state.wait_until_up(
+        read, None, clock, lambda _: None, timeout_s=600, patience_s=45
     )
+    assert (left, round(clock.monotonic() - began)) == ([], up_after_s)
 
 
 @pytest.mark.parametrize(

@@ -121,9 +121,11 @@ def observe_cluster(
     )
     if is_classic or not (state.slot.node or _due_nodes(spec, state)):
         return state
-    if state.slot.phase in ("", "return"):
-        state = replace(state, services=states_of(SwarmListing.read(host), state.now))
     entry = state.slot_node_entry
+    if state.slot.phase in ("", "return"):
+        returned_by = {entry.id: state.slot.returned_at} if entry else {}
+        services = states_of(SwarmListing.read(host), state.now, returned_by)
+        state = replace(state, services=services)
     return replace(
         state,
         tasks=host.engine.swarm_active_task_count(entry.id) if entry else 0,
@@ -378,7 +380,7 @@ def _advance_update_phase(
         if report.error:
             yield _fail_slot(spec, state, "its update has failed")
             return
-        slot = replace(slot, phase="return", problem="")
+        slot = replace(slot, phase="return", problem="", returned_at=state.now)
         yield _write_slot(spec, state, slot, f"record that the update of {slot.node} has ended")
         return
     yield from _report_if_overdue(spec, state, f"{slot.node} has not come back from its update")

@@ -849,7 +849,7 @@ def test_records_keep_the_keys_that_other_releases_read() -> None:
     slot_text = (
         '{"number": 7, "node": "w1", "phase": "of-a-newer-release", "since": 1.5, "availability": '
         '"active", "lacking": 1, "trouble": "t", "requests": {"w1": "1.5"}, "asking": ["w1"], '
-        '"look": 2, "is_forced": false, "release": "r"}'
+        '"look": 2, "is_forced": false, "release": "r", "returned_at": 2.5}'
     )
     job = (
         '{"looked": 1.5, "due": ["d"], "held": ["h"], "stops_containers": true, "trouble": "t", '
