@@ -28,7 +28,7 @@ write_files:
     - 10.10.0.13
     datacenter: nyc3
     consul:
-      image: hashicorp/consul:2.1.0
+      image: hashicorp/consul:2.1.1
     ports:
       cluster: closed
     role: worker

@@ -5,7 +5,7 @@ address: 10.10.0.0/16   # your private network; on droplets: metadata:private
 balance: true           # rebalance the tasks when a node comes back
 
 consul:
-  image: hashicorp/consul:2.1.0
+  image: hashicorp/consul:2.1.1
 
 # All other published ports are reachable only from the cluster's machines.
 ports:

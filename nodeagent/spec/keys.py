@@ -272,7 +272,7 @@ DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such
 # Edition gets fixes only in its newest version.
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
 
-NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.0"
+NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.1"
 TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tested-versions.md
 
 

@@ -30,7 +30,7 @@ LOGINS = " ".join(f"root@{each}" for each in ADDRESSES.values())
 BOOTSTRAP = f"nodeagent bootstrap demo --open {LOGINS}"  # most of the machines cannot get nftables
 SOURCES = "/etc/apt/sources.list"
 EXITING_CONSUL = """#!/bin/sh
-[ "$1" = agent ] || exec echo Consul v2.1.0
+[ "$1" = agent ] || exec echo Consul v2.1.1
 echo '==> failed to parse consul.json: 1 error occurred:'
 printf '\\t* invalid config key ca_file\\n\\n'
 exit 1
@@ -67,7 +67,7 @@ def machines(lab: Lab, laptop: Laptop) -> Iterator[Machines]:
                 if name == "server3":
                     repositories.install(machine, repositories.NFTABLES)
                 machine.boot()
-            for tag, binary in {"2.1.0": home / "consul", "1.20": None}.items():
+            for tag, binary in {"2.1.1": home / "consul", "1.20": None}.items():
                 image = f"{registry.ENDPOINT}/hashicorp/consul:{tag}"
                 registry.push(lab, images.consul_archive(binary), image)
             for machine in made.values():
@@ -189,7 +189,7 @@ def test_a_consul_that_cannot_be_pulled_or_exits_is_replaced_by_starting_over(
     laptop.must("echo 'backups: {every: 15m}' >>demo/cluster.yaml")
     said = typed(laptop, BOOTSTRAP, Exit.WAITING)
     assert "you have changed backups.every" in said
-    assert "could not pull hashicorp/consul:2.1.0" in said
+    assert "could not pull hashicorp/consul:2.1.1" in said
     [mirror, _] = re.findall(r"(?m)^  image: .*$", said)
     write_image(laptop, mirror.replace("MIRROR", registry.ENDPOINT))
     assert "will start over" in typed(laptop, f"{BOOTSTRAP} --plan", 0)

@@ -174,7 +174,7 @@ def deploy(stack: contextlib.ExitStack, lab: Lab, home: Path) -> Site:
 
     prod, consul = home / "prod", images.consul_archive()
     source = f"\n  archive: {lab.serve(consul, 'consul.tar')}\n  sha256: {cluster.digest(consul)}"
-    edit(prod / "cluster.yaml", "hashicorp/consul:2.1.0", images.CONSUL_IMAGE + source)
+    edit(prod / "cluster.yaml", "hashicorp/consul:2.1.1", images.CONSUL_IMAGE + source)
     away = f"rest:http://{GATEWAY}:{AWAY_PORT}"
     edit(prod / "cluster.yaml", "s3:https://s3.example.com/bucket", away)
     edit(prod / "Caddyfile", "https://acme-v02.api.letsencrypt.org/directory", pebble.DIRECTORY)

@@ -507,7 +507,7 @@ def test_a_key_that_is_left_out_has_its_default() -> None:
 @pytest.mark.parametrize(
     ("consul", "as_", "image"),
     [
-        pytest.param("", Cluster, "hashicorp/consul:2.1.0", id="new-machines"),
+        pytest.param("", Cluster, "hashicorp/consul:2.1.1", id="new-machines"),
         pytest.param("", Spec, "hashicorp/consul:1.21", id="a-node-that-is-there"),
         pytest.param(
             "consul: {image: 'hashicorp/consul:1.21'}", Cluster, "hashicorp/consul:1.21", id="named"

@@ -81,7 +81,7 @@ def consul_image_in(user_data: str) -> str:
         pytest.param("1.22", GOOD, "1.22", id="a-cluster-of-0.2.0"),
         pytest.param("1.21", GOOD, "1.21", id="a-cluster-of-0.1.0-whose-spec-names-none"),
         pytest.param("1.22", GOOD + "consul: {image: 'hashicorp/consul:2.1'}", "2.1", id="named"),
-        pytest.param("1.22", GOOD.replace("demo", "other"), "2.1.0", id="another-cluster"),
+        pytest.param("1.22", GOOD.replace("demo", "other"), "2.1.1", id="another-cluster"),
     ],
 )
 def test_a_newer_default_brings_no_newer_consul_into_a_cluster(
@@ -119,7 +119,7 @@ def test_keys_without_earlier_user_data_may_be_of_a_cluster_with_an_older_consul
     Path("server.yaml").unlink()
     Path("worker.yaml").unlink()
     assert cli.main(["user-data", "cluster.yaml"]) == 0
-    assert "so these machines get hashicorp/consul:2.1.0" in capfd.readouterr().err
+    assert "so these machines get hashicorp/consul:2.1.1" in capfd.readouterr().err
 
 
 def test_a_restore_gets_the_consul_that_wrote_the_backup(

@@ -41,7 +41,7 @@ def resets(lab: Rig) -> list[str]:
 def test_the_printed_line_is_written_and_all_machines_start_over_with_it() -> None:
     lab, error = failed()
     mirror, tested = re.findall("  image: .*", error)
-    assert mirror == "  image: MIRROR/hashicorp/consul:2.1.0"
+    assert mirror == "  image: MIRROR/hashicorp/consul:2.1.1"
     write_line(lab, tested)
     lab.run(is_plan=True)
     assert not resets(lab)

@@ -142,4 +142,4 @@ def test_a_step_that_fails_is_tried_again_for_a_while(
     began = machine.clock.t
     assert main(["bake", str(spec)]) == Exit.WAITING
     assert machine.clock.t - began > images.BAKE_TIMEOUT_S
-    assert "could not pull hashicorp/consul:2.1.0: 404" in capfd.readouterr().err
+    assert "could not pull hashicorp/consul:2.1.1: 404" in capfd.readouterr().err
