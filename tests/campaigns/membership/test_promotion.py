@@ -60,6 +60,8 @@ def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(lab: Lab, tmp_pa
         first = site.servers[0]
         listed = cluster.swarm_nodes(first)
         turned = next(s for s in site.servers[1:] if listed[s.name]["ManagerStatus"] != "Leader")
+        turned.sh("systemctl restart docker", timeout_s=120)  # its session is then with itself
+        cluster.wait_ready(site.all)
         backups.deploy(first, first.name)
         backups.wait_stack(site.all, first.name)
         before = backups.container(turned, "web")
