@@ -47,13 +47,27 @@ APT_GET = (
 # but for what no node needs: git with its Perl is for `docker build`.
 RECOMMENDED = (
     "?reverse-recommends(?exact-name({})) ?not(?installed) ?not(?virtual) "
-    '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*)$"))'
+    '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*|.*rootless.*)$"))'
 )
 # What apt and dpkg say of a lock that another program has. apt waits by itself for dpkg's alone.
 IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by .+ process)", re.M)
 FIRST_ERROR = re.compile(r"^(?:E|ERROR|dpkg: error): .*", re.M)  # of apt, pip and dpkg
 # https://docs.docker.com/engine/install/debian/#install-using-the-repository
 DOCKER_REPOSITORY = "https://download.docker.com/linux"
+DOCKER_PACKAGE = "docker-ce"
+DOCKER_KEY = Path(__file__).with_name("docker.asc")
+# The manual's own paths: apt refuses two entries for one repository whose keys' paths differ.
+APT_DIRECTORY = Path("/etc/apt")
+KEYRING = "keyrings/docker.asc"
+SOURCES = "sources.list.d/docker.sources"
+ADDED = "# Added by nodeagent:"  # begins that file, and is followed by the files that are ours
+OS_RELEASE = Path("/etc/os-release")
+CA_CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
+OTHER_SOURCE = "to use the distribution's docker.io instead, set `engine.packages: distribution`"
+# How long a failed `apt-get update` is repeated. In a first boot, the network may not be up yet.
+PATIENCE_S = 300
+DOCKER_PATIENCE_S = 45  # if only Docker's repository fails
+ATTENDED_PATIENCE_S = 15  # if somebody is waiting for the result, and can try again
 LOCK_PAUSE_S = 5
 ATTEMPT_TIMEOUT_S = 20
 SHORTEST_PAUSE_S = 0.5
@@ -148,7 +162,8 @@ def get_packages(
             # Linux applies this to one thread and its children. The agent goes first, so that
             # Consul's election is over when apt ends.
             os.nice(10)
-            apt_install(packages, config.get("engine", ""), pending)
+            patience_s = ATTENDED_PATIENCE_S if "NODEAGENT_ATTENDED" in os.environ else PATIENCE_S
+            apt_install(packages, config.get("engine", ""), patience_s, pending)
             pending.unlink(missing_ok=True)
         finally:
             os.close(lock)
@@ -170,10 +185,17 @@ def missing_packages(config: dict[str, str]) -> list[str]:
 
 
 def lacks_engine(package: str) -> bool:
-    asked = ["dpkg-query", "--show", "--showformat", "${db:Status-Status}", package]
-    status = subprocess.run(asked, capture_output=True, text=True).stdout
-    is_half_done = status in ("half-installed", "unpacked", "half-configured")  # power was lost
+    is_half_done = has_package(package) and package_status(package) != "installed"  # power was lost
     return is_half_done or not shutil.which("dockerd")
+
+
+def has_package(package: str) -> bool:
+    return package_status(package) in ("half-installed", "unpacked", "half-configured", "installed")
+
+
+def package_status(package: str) -> str:
+    asked = ["dpkg-query", "--show", "--showformat", "${db:Status-Status}", package]
+    return subprocess.run(asked, capture_output=True, text=True).stdout
 
 
 def lacks_venv(config: dict[str, str]) -> bool:
@@ -313,7 +335,9 @@ def get_package(config: dict[str, str], program: Path) -> Path:
     return venv / "bin" / "nodeagent"
 
 
-def apt_install(packages: list[str], engine: str, errors: Path = Path(os.devnull)) -> None:
+def apt_install(
+    packages: list[str], engine: str, patience_s: float, errors: Path = Path(os.devnull)
+) -> None:
     """Install these, and finish what a power cut has interrupted.
 
     While apt's lists cannot be had, its errors are in the file `errors`. packer/provision.sh
@@ -322,32 +346,135 @@ def apt_install(packages: list[str], engine: str, errors: Path = Path(os.devnull
     # apt-get refuses without this. It comes first, because it makes apt's cache out of date.
     with contextlib.suppress(BootstrapError):
         run("configure packages", ["dpkg", "--configure", "-a"])
-    if packages:
-        say(f"installing {', '.join(packages)}")
-        # apt-daily may be at it, or the network not up. After a while any list will do: an owner's
-        # own repository may be gone for good.
-        update = f"{APT_GET} -o APT::Update::Error-Mode=any update"
-        retry = 'printf "%s\\n" "$errors" | tee "$0" >&2; sleep $s; s=$((s + 1))'
-        strict = f"s=1; until errors=$({update} 2>&1 >&3); do {retry}; done 3>&1"
-        if subprocess.run(["timeout", "300", "sh", "-c", strict, errors]).returncode:
-            run("apt-get update", [*APT_GET.split(), "update"])
-        errors.write_bytes(b"")
     if not packages:
         return
-    retries = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
+    say(f"installing {', '.join(packages)}")
+    needs_docker = DOCKER_PACKAGE in packages
+    if engine in packages and not needs_docker:
+        remove_repository()
+    failure = update_lists(patience_s, errors, needs_docker=needs_docker)
+    retries = ["-o", "DPkg::Lock::Timeout=300", "-o", f"Acquire::Retries={0 if failure else 8}"]
     # The agent starts the Engine, once it has its options (https://systemd.io/ENVIRONMENT/).
     whole = ["env", "SYSTEMD_OFFLINE=1", *APT_GET.split(), "-y", *retries, "install", *packages]
     recommended = [RECOMMENDED.format(engine)] if engine in packages else []
     what = f"install {', '.join(packages)}"
     try:
         run(what, [*whole, "--no-install-recommends", *recommended])
-    except BootstrapError:  # apt's own choice leaves out what cannot be had
-        run(what, whole)
+    except BootstrapError as error:
+        if failure:
+            raise BootstrapError(f"could not {what}, as apt-get update fails: {failure}") from error
+        # apt's own choice leaves out what cannot be had.
+        run(what, whole, OTHER_SOURCE if needs_docker else "")
     subprocess.run(["systemctl", "daemon-reload"])
 
 
+def update_lists(patience_s: float, errors: Path, *, needs_docker: bool) -> str:
+    """Update apt's lists, with Docker's if needed; return the error of any other source, or "".
+
+    That error is not fatal, because an owner's own repository may be gone permanently.
+    """
+    if needs_docker:
+        add_repository(patience_s)
+    options = ["APT::Update::Error-Mode=any", "Acquire::Retries=0", "Acquire::http::Timeout=20"]
+    update = ["timeout", "300", *f"{APT_GET} -o {' -o '.join(options)} update".split()]
+    began = time.monotonic()
+    while True:
+        code, output = attempt(update)
+        causes = [*FIRST_ERROR.findall(output), f"exit status {code}"] if code else []
+        of_docker = [each for each in causes if needs_docker and DOCKER_REPOSITORY in each]
+        of_others = [each for each in causes if "://" in each and each not in of_docker]
+        # It is not signed with Docker's key, or has nothing for this release.
+        is_refused = any(each.startswith("E: The repository") for each in of_docker)
+        if of_docker and not of_others:
+            patience_s = min(patience_s, DOCKER_PATIENCE_S)
+        waited_s = time.monotonic() - began
+        if not causes or is_refused or waited_s >= patience_s:
+            break
+        errors.write_text(output, "utf-8")
+        time.sleep(1 + waited_s / 10)
+    errors.write_bytes(b"")
+    if is_refused or (of_docker and not of_others):
+        raise unusable_repository(of_docker[0])
+    if of_docker:  # then the distribution's packages may be no way out
+        raise unusable_repository(f"{of_docker[0]}; another source fails too: {of_others[0]}")
+    return causes[0] if causes else ""
+
+
+def add_repository(patience_s: float) -> None:
+    """Add Docker's repository and key to apt, unless the owner has configured that repository."""
+    sources, keyring = APT_DIRECTORY / SOURCES, APT_DIRECTORY / KEYRING
+    ours = added_files()
+    lists = [*APT_DIRECTORY.glob("sources.list"), *APT_DIRECTORY.glob("sources.list.d/*")]
+    for file in lists:
+        if file.suffix in (".list", ".sources") and file not in ours and file.is_file():
+            text = file.read_text("utf-8", "replace")
+            if file == sources or re.search(r"^[^#\n]*download\.docker\.com/linux", text, re.M):
+                return
+    if not CA_CERTIFICATES.exists():
+        apt_install(["ca-certificates"], "", patience_s)
+    release = dict(re.findall(r"""^(\w+)=["']?([\w.-]*)""", OS_RELEASE.read_text("utf-8"), re.M))
+    system = "ubuntu" if release.get("UBUNTU_CODENAME") else release.get("ID")
+    suite = release.get("UBUNTU_CODENAME") or release.get("VERSION_CODENAME")
+    if system not in ("debian", "ubuntu") or not suite:
+        raise unusable_repository("it has packages only for the releases of Debian and Ubuntu")
+    key = DOCKER_KEY.read_text("ascii")
+    is_owners_key = keyring.exists() and keyring not in ours
+    if is_owners_key and keyring.read_text("ascii", "replace").split() != key.split():
+        raise unusable_repository(f"{keyring} is not Docker's key: move it away")
+    write(  # first, because it is also the record of what we add
+        sources,
+        f"{ADDED} {SOURCES}{'' if is_owners_key else ' ' + KEYRING}\nTypes: deb\n"
+        f"URIs: {DOCKER_REPOSITORY}/{system}\nSuites: {suite}\nComponents: stable\n"
+        f"Signed-By: {keyring}\n",
+    )
+    if not is_owners_key:
+        write(keyring, key)
+
+
+def unusable_repository(cause: str) -> BootstrapError:
+    """Return that error. The repository is removed, or every `apt-get update` would fail too."""
+    if not has_package(DOCKER_PACKAGE):
+        remove_repository()
+    return BootstrapError(f"Docker's apt repository cannot be used ({OTHER_SOURCE}): {cause}")
+
+
+def remove_repository() -> None:
+    for file in added_files():
+        file.unlink(missing_ok=True)
+
+
+def added_files() -> list[Path]:
+    """Return the files that `add_repository` has written, with their record last."""
+    sources = APT_DIRECTORY / SOURCES
+    text = sources.read_text("utf-8", "replace") if sources.is_file() else ""
+    names = text.partition("\n")[0].split() if text.startswith(ADDED) else []
+    return [APT_DIRECTORY / name for name in (KEYRING, SOURCES) if name in names]
+
+
+def write(path: Path, text: str, mode: int = 0o644) -> None:
+    """Replace a file atomically. apt reads its keys as the user _apt, whatever our umask is."""
+    if not path.parent.exists():
+        path.parent.mkdir(parents=True)
+        path.parent.chmod(0o755)
+    part = path.with_name(f".{path.name}.part")
+    with part.open("w", encoding="utf-8") as file:
+        file.write(text)
+        file.flush()
+        os.fchmod(file.fileno(), mode)
+        os.fsync(file.fileno())
+    part.replace(path)
+
+
 def run(what: str, argv: list[str], fix: str = "") -> None:
-    """Run a command, again as long as a lock of apt's stops it; BootstrapError when it fails."""
+    """Run a command; BootstrapError when it fails."""
+    code, errors = attempt(argv)
+    if code:
+        causes = [*FIRST_ERROR.findall(errors), f"exit status {code}"]
+        raise BootstrapError(f"could not {what}: {causes[0]}{f' ({fix})' if fix else ''}")
+
+
+def attempt(argv: list[str]) -> tuple[int, str]:
+    """Run a command, again as long as a lock of apt's stops it; return its status and errors."""
     env = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C.UTF-8", "LANGUAGE": ""}
     while True:
         # Not a pipe, which a daemon that a package has started would keep open.
@@ -356,11 +483,8 @@ def run(what: str, argv: list[str], fix: str = "") -> None:
             file.seek(0)
             errors = file.read()
         print(errors, end="", file=sys.stderr, flush=True)
-        if not code:
-            return
-        if not IS_LOCKED.search(errors):
-            causes = [*FIRST_ERROR.findall(errors), f"exit status {code}"]
-            raise BootstrapError(f"could not {what}: {causes[0]}{f' ({fix})' if fix else ''}")
+        if not code or not IS_LOCKED.search(errors):
+            return code, errors
         say(f"another program is installing packages; trying again in {LOCK_PAUSE_S} s")
         time.sleep(LOCK_PAUSE_S)
 

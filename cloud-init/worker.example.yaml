@@ -42,12 +42,77 @@ write_files:
     {
       "spec": "/opt/nodeagent/user-data/node.yaml",
       "script": "/var/lib/cloud/scripts/per-boot/nodeagent",
-      "engine": "docker.io",
+      "engine": "docker-ce",
       "nft": "nftables",
       "secrets": "/opt/nodeagent/user-data/secrets.json",
       "url": "https://example.com/nodeagent-0.7.0-x86_64.pyz",
       "sha256": "0000000000000000000000000000000000000000000000000000000000000000"
     }
+- path: /opt/nodeagent/user-data/docker.asc
+  permissions: '0644'
+  content: |
+    -----BEGIN PGP PUBLIC KEY BLOCK-----
+
+    mQINBFit2ioBEADhWpZ8/wvZ6hUTiXOwQHXMAlaFHcPH9hAtr4F1y2+OYdbtMuth
+    lqqwp028AqyY+PRfVMtSYMbjuQuu5byyKR01BbqYhuS3jtqQmljZ/bJvXqnmiVXh
+    38UuLa+z077PxyxQhu5BbqntTPQMfiyqEiU+BKbq2WmANUKQf+1AmZY/IruOXbnq
+    L4C1+gJ8vfmXQt99npCaxEjaNRVYfOS8QcixNzHUYnb6emjlANyEVlZzeqo7XKl7
+    UrwV5inawTSzWNvtjEjj4nJL8NsLwscpLPQUhTQ+7BbQXAwAmeHCUTQIvvWXqw0N
+    cmhh4HgeQscQHYgOJjjDVfoY5MucvglbIgCqfzAHW9jxmRL4qbMZj+b1XoePEtht
+    ku4bIQN1X5P07fNWzlgaRL5Z4POXDDZTlIQ/El58j9kp4bnWRCJW0lya+f8ocodo
+    vZZ+Doi+fy4D5ZGrL4XEcIQP/Lv5uFyf+kQtl/94VFYVJOleAv8W92KdgDkhTcTD
+    G7c0tIkVEKNUq48b3aQ64NOZQW7fVjfoKwEZdOqPE72Pa45jrZzvUFxSpdiNk2tZ
+    XYukHjlxxEgBdC/J3cMMNRE1F4NCA3ApfV1Y7/hTeOnmDuDYwr9/obA8t016Yljj
+    q5rdkywPf4JF8mXUW5eCN1vAFHxeg9ZWemhBtQmGxXnw9M+z6hWwc6ahmwARAQAB
+    tCtEb2NrZXIgUmVsZWFzZSAoQ0UgZGViKSA8ZG9ja2VyQGRvY2tlci5jb20+iQI3
+    BBMBCgAhBQJYrefAAhsvBQsJCAcDBRUKCQgLBRYCAwEAAh4BAheAAAoJEI2BgDwO
+    v82IsskP/iQZo68flDQmNvn8X5XTd6RRaUH33kXYXquT6NkHJciS7E2gTJmqvMqd
+    tI4mNYHCSEYxI5qrcYV5YqX9P6+Ko+vozo4nseUQLPH/ATQ4qL0Zok+1jkag3Lgk
+    jonyUf9bwtWxFp05HC3GMHPhhcUSexCxQLQvnFWXD2sWLKivHp2fT8QbRGeZ+d3m
+    6fqcd5Fu7pxsqm0EUDK5NL+nPIgYhN+auTrhgzhK1CShfGccM/wfRlei9Utz6p9P
+    XRKIlWnXtT4qNGZNTN0tR+NLG/6Bqd8OYBaFAUcue/w1VW6JQ2VGYZHnZu9S8LMc
+    FYBa5Ig9PxwGQOgq6RDKDbV+PqTQT5EFMeR1mrjckk4DQJjbxeMZbiNMG5kGECA8
+    g383P3elhn03WGbEEa4MNc3Z4+7c236QI3xWJfNPdUbXRaAwhy/6rTSFbzwKB0Jm
+    ebwzQfwjQY6f55MiI/RqDCyuPj3r3jyVRkK86pQKBAJwFHyqj9KaKXMZjfVnowLh
+    9svIGfNbGHpucATqREvUHuQbNnqkCx8VVhtYkhDb9fEP2xBu5VvHbR+3nfVhMut5
+    G34Ct5RS7Jt6LIfFdtcn8CaSas/l1HbiGeRgc70X/9aYx/V/CEJv0lIe8gP6uDoW
+    FPIZ7d6vH+Vro6xuWEGiuMaiznap2KhZmpkgfupyFmplh0s6knymuQINBFit2ioB
+    EADneL9S9m4vhU3blaRjVUUyJ7b/qTjcSylvCH5XUE6R2k+ckEZjfAMZPLpO+/tF
+    M2JIJMD4SifKuS3xck9KtZGCufGmcwiLQRzeHF7vJUKrLD5RTkNi23ydvWZgPjtx
+    Q+DTT1Zcn7BrQFY6FgnRoUVIxwtdw1bMY/89rsFgS5wwuMESd3Q2RYgb7EOFOpnu
+    w6da7WakWf4IhnF5nsNYGDVaIHzpiqCl+uTbf1epCjrOlIzkZ3Z3Yk5CM/TiFzPk
+    z2lLz89cpD8U+NtCsfagWWfjd2U3jDapgH+7nQnCEWpROtzaKHG6lA3pXdix5zG8
+    eRc6/0IbUSWvfjKxLLPfNeCS2pCL3IeEI5nothEEYdQH6szpLog79xB9dVnJyKJb
+    VfxXnseoYqVrRz2VVbUI5Blwm6B40E3eGVfUQWiux54DspyVMMk41Mx7QJ3iynIa
+    1N4ZAqVMAEruyXTRTxc9XW0tYhDMA/1GYvz0EmFpm8LzTHA6sFVtPm/ZlNCX6P1X
+    zJwrv7DSQKD6GGlBQUX+OeEJ8tTkkf8QTJSPUdh8P8YxDFS5EOGAvhhpMBYD42kQ
+    pqXjEC+XcycTvGI7impgv9PDY1RCC1zkBjKPa120rNhv/hkVk/YhuGoajoHyy4h7
+    ZQopdcMtpN2dgmhEegny9JCSwxfQmQ0zK0g7m6SHiKMwjwARAQABiQQ+BBgBCAAJ
+    BQJYrdoqAhsCAikJEI2BgDwOv82IwV0gBBkBCAAGBQJYrdoqAAoJEH6gqcPyc/zY
+    1WAP/2wJ+R0gE6qsce3rjaIz58PJmc8goKrir5hnElWhPgbq7cYIsW5qiFyLhkdp
+    YcMmhD9mRiPpQn6Ya2w3e3B8zfIVKipbMBnke/ytZ9M7qHmDCcjoiSmwEXN3wKYI
+    mD9VHONsl/CG1rU9Isw1jtB5g1YxuBA7M/m36XN6x2u+NtNMDB9P56yc4gfsZVES
+    KA9v+yY2/l45L8d/WUkUi0YXomn6hyBGI7JrBLq0CX37GEYP6O9rrKipfz73XfO7
+    JIGzOKZlljb/D9RX/g7nRbCn+3EtH7xnk+TK/50euEKw8SMUg147sJTcpQmv6UzZ
+    cM4JgL0HbHVCojV4C/plELwMddALOFeYQzTif6sMRPf+3DSj8frbInjChC3yOLy0
+    6br92KFom17EIj2CAcoeq7UPhi2oouYBwPxh5ytdehJkoo+sN7RIWua6P2WSmon5
+    U888cSylXC0+ADFdgLX9K2zrDVYUG1vo8CX0vzxFBaHwN6Px26fhIT1/hYUHQR1z
+    VfNDcyQmXqkOnZvvoMfz/Q0s9BhFJ/zU6AgQbIZE/hm1spsfgvtsD1frZfygXJ9f
+    irP+MSAI80xHSf91qSRZOj4Pl3ZJNbq4yYxv0b1pkMqeGdjdCYhLU+LZ4wbQmpCk
+    SVe2prlLureigXtmZfkqevRz7FrIZiu9ky8wnCAPwC7/zmS18rgP/17bOtL4/iIz
+    QhxAAoAMWVrGyJivSkjhSGx1uCojsWfsTAm11P7jsruIL61ZzMUVE2aM3Pmj5G+W
+    9AcZ58Em+1WsVnAXdUR//bMmhyr8wL/G1YO1V3JEJTRdxsSxdYa4deGBBY/Adpsw
+    24jxhOJR+lsJpqIUeb999+R8euDhRHG9eFO7DRu6weatUJ6suupoDTRWtr/4yGqe
+    dKxV3qQhNLSnaAzqW/1nA3iUB4k7kCaKZxhdhDbClf9P37qaRW467BLCVO/coL3y
+    Vm50dwdrNtKpMBh3ZpbB1uJvgi9mXtyBOMJ3v8RZeDzFiG8HdCtg9RvIt/AIFoHR
+    H3S+U79NT6i0KPzLImDfs8T7RlpyuMc4Ufs8ggyg9v3Ae6cN3eQyxcK3w0cbBwsh
+    /nQNfsA6uu+9H7NhbehBMhYnpNZyrHzCmzyXkauwRAqoCbGCNykTRwsur9gS41TQ
+    M8ssD1jFheOJf3hODnkKU+HKjvMROl1DK7zdmLdNzA1cvtZH/nCC9KPj1z8QC47S
+    xx+dTZSx4ONAhwbS/LN3PoKtn8LPjY9NP9uDWI+TWYquS2U+KHDrBDlsgozDbs/O
+    jCxcpDzNmXpWQHEtHU7649OXHP7UeNST1mCUCH5qdank0V1iejF6/CfTFU4MfcrG
+    YT90qFF93M3v01BbxP+EIY2/9tiIPbrd
+    =0YYh
+    -----END PGP PUBLIC KEY BLOCK-----
 - path: /opt/nodeagent/user-data/bootstrap.py
   permissions: '0644'
   content: |
@@ -84,29 +149,34 @@ write_files:
 
     PROGRAM = Path("/opt/nodeagent")
     BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-    # Both are there as long as this node is to be one, whatever its image is made from.
     INSTALLED = (
         "etc/nodeagent/node.yaml",
         "etc/systemd/system/multi-user.target.wants/nodeagent.service",
     )
-    # Ubuntu's installer offers it. A second Engine beside it would take its socket.
     DOCKER_SNAP = "etc/systemd/system/snap.docker.dockerd.service"
-    # Debian's images also ask for the lists of sources and of descriptions: two thirds of the bytes.
     APT_GET = (
         "apt-get -q -o Acquire::Languages=none "
         "-o Acquire::IndexTargets::deb-src::Sources::DefaultEnabled=false"
     )
-    # What the Engine's package recommends itself (apt-patterns(7)), such as its client and AppArmor,
-    # but for what no node needs: git with its Perl is for `docker build`.
     RECOMMENDED = (
         "?reverse-recommends(?exact-name({})) ?not(?installed) ?not(?virtual) "
-        '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*)$"))'
+        '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*|.*rootless.*)$"))'
     )
-    # What apt and dpkg say of a lock that another program has. apt waits by itself for dpkg's alone.
     IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by .+ process)", re.M)
     FIRST_ERROR = re.compile(r"^(?:E|ERROR|dpkg: error): .*", re.M)  # of apt, pip and dpkg
-    # https://docs.docker.com/engine/install/debian/#install-using-the-repository
     DOCKER_REPOSITORY = "https://download.docker.com/linux"
+    DOCKER_PACKAGE = "docker-ce"
+    DOCKER_KEY = Path(__file__).with_name("docker.asc")
+    APT_DIRECTORY = Path("/etc/apt")
+    KEYRING = "keyrings/docker.asc"
+    SOURCES = "sources.list.d/docker.sources"
+    ADDED = "# Added by nodeagent:"  # begins that file, and is followed by the files that are ours
+    OS_RELEASE = Path("/etc/os-release")
+    CA_CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
+    OTHER_SOURCE = "to use the distribution's docker.io instead, set `engine.packages: distribution`"
+    PATIENCE_S = 300
+    DOCKER_PATIENCE_S = 45  # if only Docker's repository fails
+    ATTENDED_PATIENCE_S = 15  # if somebody is waiting for the result, and can try again
     LOCK_PAUSE_S = 5
     ATTEMPT_TIMEOUT_S = 20
     SHORTEST_PAUSE_S = 0.5
@@ -123,7 +193,6 @@ write_files:
 
 
     def main(argv: list[str]) -> None:
-        """Get the program as CONFIG.json says and exit as `nodeagent install` does, or 1 before it."""
         try:
             config = json.loads(Path(argv[1]).read_text("utf-8"))
             program = Path(config.get("program", PROGRAM))
@@ -153,27 +222,22 @@ write_files:
 
 
     def was_installed(digest: str, config: dict[str, str], program: Path) -> bool:
-        """Whether cloud-init only runs it again: for a new name of this machine, or after a `clean`."""
         root, done = Path(config.get("root", "/")), program / "installed-user-data"
         is_there = all(os.path.lexists(root / each) for each in INSTALLED)
         return is_there and done.is_file() and done.read_text("ascii") == digest
 
 
     def clean(config: dict[str, str]) -> None:
-        """Remove what is of no use once it is installed."""
         for name in ("secrets", "script"):
             if name in config:
                 Path(config[name]).unlink(missing_ok=True)
 
 
     def install(command: list[str], config: dict[str, str], program: Path) -> int:
-        """Run `nodeagent install`; return its exit status."""
         say("installing")
         words = [*command, "install", "--spec", config["spec"]]
         if "secrets" in config and Path(config["secrets"]).exists():  # else they are installed already
             words += ["--secrets", config["secrets"]]
-        # What an earlier boot has unpacked may be empty files after a power cut, so it is replaced.
-        # What this boot has installed is whole, and in use.
         note, this_boot = program / "installed-in-boot", f"{BOOT_ID.read_text('ascii')}{command}"
         is_whole = note.is_file() and note.read_text("utf-8", "replace") == this_boot
         unpack = {"SHIV_ROOT": str(program / "lib"), "SHIV_FORCE_EXTRACT": "0" if is_whole else "1"}
@@ -186,7 +250,6 @@ write_files:
     def get_packages(
         config: dict[str, str], program: Path, executor: ThreadPoolExecutor
     ) -> Future[None]:
-        """Have apt begin with what this machine lacks, as in a provider's plain image."""
         pending = program / "packages-pending"
         packages = missing_packages(config) if shutil.which("apt-get") else []  # or the agent says so
         if not packages and not pending.exists():
@@ -198,10 +261,9 @@ write_files:
 
         def install_packages() -> None:
             try:
-                # Linux applies this to one thread and its children. The agent goes first, so that
-                # Consul's election is over when apt ends.
                 os.nice(10)
-                apt_install(packages, config.get("engine", ""), pending)
+                patience_s = ATTENDED_PATIENCE_S if "NODEAGENT_ATTENDED" in os.environ else PATIENCE_S
+                apt_install(packages, config.get("engine", ""), patience_s, pending)
                 pending.unlink(missing_ok=True)
             finally:
                 os.close(lock)
@@ -223,10 +285,17 @@ write_files:
 
 
     def lacks_engine(package: str) -> bool:
-        asked = ["dpkg-query", "--show", "--showformat", "${db:Status-Status}", package]
-        status = subprocess.run(asked, capture_output=True, text=True).stdout
-        is_half_done = status in ("half-installed", "unpacked", "half-configured")  # power was lost
+        is_half_done = has_package(package) and package_status(package) != "installed"  # power was lost
         return is_half_done or not shutil.which("dockerd")
+
+
+    def has_package(package: str) -> bool:
+        return package_status(package) in ("half-installed", "unpacked", "half-configured", "installed")
+
+
+    def package_status(package: str) -> str:
+        asked = ["dpkg-query", "--show", "--showformat", "${db:Status-Status}", package]
+        return subprocess.run(asked, capture_output=True, text=True).stdout
 
 
     def lacks_venv(config: dict[str, str]) -> bool:
@@ -234,7 +303,6 @@ write_files:
 
 
     def get_program(config: dict[str, str], program: Path) -> list[str]:
-        """Return the command that runs nodeagent, after having put it there if it was not."""
         if not {"url", "servers", "package"} & config.keys():
             launcher = program / "nodeagent"
             if not os.access(launcher, os.X_OK):
@@ -255,7 +323,6 @@ write_files:
 
 
     def get_file(config: dict[str, str], program: Path) -> Path:
-        """Return the release's file, downloaded and of the right digest."""
         sha256 = config["sha256"]
         path = program / "release" / f"nodeagent-{sha256[:12]}.pyz"
         if path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() == sha256:
@@ -273,7 +340,6 @@ write_files:
                 cause = try_servers(config["servers"], sha256, path, deadline)
             if not cause:
                 return path
-            # So the file comes at most a twentieth later than it could, and a long wait costs little.
             pause = min(max((time.monotonic() - began) / 20, SHORTEST_PAUSE_S), LONGEST_PAUSE_S)
             if time.monotonic() + pause > deadline:
                 raise BootstrapError(
@@ -287,10 +353,6 @@ write_files:
 
 
     def try_url(url: str, sha256: str, path: Path, deadline: float) -> str:
-        """Download the owner's URL; return what went wrong, "" for nothing.
-
-        Raises BootstrapError where another attempt would end the same way.
-        """
         if url.startswith("/"):
             url = Path(url).as_uri()
         found, cause, status = download(url, path, deadline)
@@ -309,7 +371,6 @@ write_files:
 
 
     def try_servers(servers: str, sha256: str, path: Path, deadline: float) -> str:
-        """Ask the cluster's servers for the file; return why none has given it, "" if one has."""
         causes = []
         for server in servers.split():
             found, cause, status = download(f"http://{server}/{sha256}", path, deadline)
@@ -323,7 +384,6 @@ write_files:
 
 
     def download(url: str, path: Path, deadline: float) -> tuple[str, str, int]:
-        """Save `url` beside `path`; return its SHA-256, what went wrong and the HTTP status, if any."""
         try:
             return save(url, path.with_suffix(".part"), deadline), "", 0
         except urllib.error.HTTPError as error:
@@ -333,7 +393,6 @@ write_files:
 
 
     def save(url: str, path: Path, deadline: float) -> str:
-        """Save `url` at `path`; return the SHA-256 of what came. EOFError when it broke off."""
         digest, size = hashlib.sha256(), 0
         with urllib.request.urlopen(url, timeout=ATTEMPT_TIMEOUT_S) as answer, path.open("wb") as file:
             while chunk := answer.read(1 << 16):
@@ -350,7 +409,6 @@ write_files:
 
 
     def get_package(config: dict[str, str], program: Path) -> Path:
-        """Return the command of a virtual environment that the wanted package is installed in."""
         package, venv = config["package"], program / "venv"
         if lacks_venv(config) and not shutil.which("apt-get"):
             raise BootstrapError("python3 has no ensurepip (install your distribution's package)")
@@ -366,54 +424,136 @@ write_files:
         return venv / "bin" / "nodeagent"
 
 
-    def apt_install(packages: list[str], engine: str, errors: Path = Path(os.devnull)) -> None:
-        """Install these, and finish what a power cut has interrupted.
-
-        While apt's lists cannot be had, its errors are in the file `errors`. packer/provision.sh
-        calls this too, without one.
-        """
-        # apt-get refuses without this. It comes first, because it makes apt's cache out of date.
+    def apt_install(
+        packages: list[str], engine: str, patience_s: float, errors: Path = Path(os.devnull)
+    ) -> None:
         with contextlib.suppress(BootstrapError):
             run("configure packages", ["dpkg", "--configure", "-a"])
-        if packages:
-            say(f"installing {', '.join(packages)}")
-            # apt-daily may be at it, or the network not up. After a while any list will do: an owner's
-            # own repository may be gone for good.
-            update = f"{APT_GET} -o APT::Update::Error-Mode=any update"
-            retry = 'printf "%s\\n" "$errors" | tee "$0" >&2; sleep $s; s=$((s + 1))'
-            strict = f"s=1; until errors=$({update} 2>&1 >&3); do {retry}; done 3>&1"
-            if subprocess.run(["timeout", "300", "sh", "-c", strict, errors]).returncode:
-                run("apt-get update", [*APT_GET.split(), "update"])
-            errors.write_bytes(b"")
         if not packages:
             return
-        retries = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
-        # The agent starts the Engine, once it has its options (https://systemd.io/ENVIRONMENT/).
+        say(f"installing {', '.join(packages)}")
+        needs_docker = DOCKER_PACKAGE in packages
+        if engine in packages and not needs_docker:
+            remove_repository()
+        failure = update_lists(patience_s, errors, needs_docker=needs_docker)
+        retries = ["-o", "DPkg::Lock::Timeout=300", "-o", f"Acquire::Retries={0 if failure else 8}"]
         whole = ["env", "SYSTEMD_OFFLINE=1", *APT_GET.split(), "-y", *retries, "install", *packages]
         recommended = [RECOMMENDED.format(engine)] if engine in packages else []
         what = f"install {', '.join(packages)}"
         try:
             run(what, [*whole, "--no-install-recommends", *recommended])
-        except BootstrapError:  # apt's own choice leaves out what cannot be had
-            run(what, whole)
+        except BootstrapError as error:
+            if failure:
+                raise BootstrapError(f"could not {what}, as apt-get update fails: {failure}") from error
+            run(what, whole, OTHER_SOURCE if needs_docker else "")
         subprocess.run(["systemctl", "daemon-reload"])
 
 
+    def update_lists(patience_s: float, errors: Path, *, needs_docker: bool) -> str:
+        if needs_docker:
+            add_repository(patience_s)
+        options = ["APT::Update::Error-Mode=any", "Acquire::Retries=0", "Acquire::http::Timeout=20"]
+        update = ["timeout", "300", *f"{APT_GET} -o {' -o '.join(options)} update".split()]
+        began = time.monotonic()
+        while True:
+            code, output = attempt(update)
+            causes = [*FIRST_ERROR.findall(output), f"exit status {code}"] if code else []
+            of_docker = [each for each in causes if needs_docker and DOCKER_REPOSITORY in each]
+            of_others = [each for each in causes if "://" in each and each not in of_docker]
+            is_refused = any(each.startswith("E: The repository") for each in of_docker)
+            if of_docker and not of_others:
+                patience_s = min(patience_s, DOCKER_PATIENCE_S)
+            waited_s = time.monotonic() - began
+            if not causes or is_refused or waited_s >= patience_s:
+                break
+            errors.write_text(output, "utf-8")
+            time.sleep(1 + waited_s / 10)
+        errors.write_bytes(b"")
+        if is_refused or (of_docker and not of_others):
+            raise unusable_repository(of_docker[0])
+        if of_docker:  # then the distribution's packages may be no way out
+            raise unusable_repository(f"{of_docker[0]}; another source fails too: {of_others[0]}")
+        return causes[0] if causes else ""
+
+
+    def add_repository(patience_s: float) -> None:
+        sources, keyring = APT_DIRECTORY / SOURCES, APT_DIRECTORY / KEYRING
+        ours = added_files()
+        lists = [*APT_DIRECTORY.glob("sources.list"), *APT_DIRECTORY.glob("sources.list.d/*")]
+        for file in lists:
+            if file.suffix in (".list", ".sources") and file not in ours and file.is_file():
+                text = file.read_text("utf-8", "replace")
+                if file == sources or re.search(r"^[^#\n]*download\.docker\.com/linux", text, re.M):
+                    return
+        if not CA_CERTIFICATES.exists():
+            apt_install(["ca-certificates"], "", patience_s)
+        release = dict(re.findall(r"""^(\w+)=["']?([\w.-]*)""", OS_RELEASE.read_text("utf-8"), re.M))
+        system = "ubuntu" if release.get("UBUNTU_CODENAME") else release.get("ID")
+        suite = release.get("UBUNTU_CODENAME") or release.get("VERSION_CODENAME")
+        if system not in ("debian", "ubuntu") or not suite:
+            raise unusable_repository("it has packages only for the releases of Debian and Ubuntu")
+        key = DOCKER_KEY.read_text("ascii")
+        is_owners_key = keyring.exists() and keyring not in ours
+        if is_owners_key and keyring.read_text("ascii", "replace").split() != key.split():
+            raise unusable_repository(f"{keyring} is not Docker's key: move it away")
+        write(  # first, because it is also the record of what we add
+            sources,
+            f"{ADDED} {SOURCES}{'' if is_owners_key else ' ' + KEYRING}\nTypes: deb\n"
+            f"URIs: {DOCKER_REPOSITORY}/{system}\nSuites: {suite}\nComponents: stable\n"
+            f"Signed-By: {keyring}\n",
+        )
+        if not is_owners_key:
+            write(keyring, key)
+
+
+    def unusable_repository(cause: str) -> BootstrapError:
+        if not has_package(DOCKER_PACKAGE):
+            remove_repository()
+        return BootstrapError(f"Docker's apt repository cannot be used ({OTHER_SOURCE}): {cause}")
+
+
+    def remove_repository() -> None:
+        for file in added_files():
+            file.unlink(missing_ok=True)
+
+
+    def added_files() -> list[Path]:
+        sources = APT_DIRECTORY / SOURCES
+        text = sources.read_text("utf-8", "replace") if sources.is_file() else ""
+        names = text.partition("\n")[0].split() if text.startswith(ADDED) else []
+        return [APT_DIRECTORY / name for name in (KEYRING, SOURCES) if name in names]
+
+
+    def write(path: Path, text: str, mode: int = 0o644) -> None:
+        if not path.parent.exists():
+            path.parent.mkdir(parents=True)
+            path.parent.chmod(0o755)
+        part = path.with_name(f".{path.name}.part")
+        with part.open("w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fchmod(file.fileno(), mode)
+            os.fsync(file.fileno())
+        part.replace(path)
+
+
     def run(what: str, argv: list[str], fix: str = "") -> None:
-        """Run a command, again as long as a lock of apt's stops it; BootstrapError when it fails."""
+        code, errors = attempt(argv)
+        if code:
+            causes = [*FIRST_ERROR.findall(errors), f"exit status {code}"]
+            raise BootstrapError(f"could not {what}: {causes[0]}{f' ({fix})' if fix else ''}")
+
+
+    def attempt(argv: list[str]) -> tuple[int, str]:
         env = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C.UTF-8", "LANGUAGE": ""}
         while True:
-            # Not a pipe, which a daemon that a package has started would keep open.
             with tempfile.TemporaryFile("w+", errors="replace") as file:
                 code = subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, stderr=file).returncode
                 file.seek(0)
                 errors = file.read()
             print(errors, end="", file=sys.stderr, flush=True)
-            if not code:
-                return
-            if not IS_LOCKED.search(errors):
-                causes = [*FIRST_ERROR.findall(errors), f"exit status {code}"]
-                raise BootstrapError(f"could not {what}: {causes[0]}{f' ({fix})' if fix else ''}")
+            if not code or not IS_LOCKED.search(errors):
+                return code, errors
             say(f"another program is installing packages; trying again in {LOCK_PAUSE_S} s")
             time.sleep(LOCK_PAUSE_S)
 

@@ -21,10 +21,21 @@ if command -v apt-get >/dev/null; then
     fi
     # Install the packages that a first boot would install, with the same script. Include those for
     # `ports` and `updates`, because these keys may appear only in the clones' cluster file.
-    PYTHONPATH=/tmp/nodeagent.pyz/site-packages/nodeagent/data/cloud-init python3 -c '
+    program=/tmp/nodeagent.pyz/site-packages
+    PYTHONPATH=$program:$program/nodeagent/data/cloud-init python3 -c '
+import importlib.resources, pathlib, sys
 import bootstrap
-wanted = {"engine": "docker.io", "with_engine": "needrestart", "nft": "nftables"}
-bootstrap.apt_install(bootstrap.missing_packages(wanted), wanted["engine"])'
+from nodeagent.core.errors import SpecError
+from nodeagent.shared.engine_packages import DEFAULT_SOURCE, PACKAGE_BY_SOURCE
+from nodeagent.spec import keys, spec
+bootstrap.DOCKER_KEY = importlib.resources.files("nodeagent") / "data/cloud-init/docker.asc"
+try:
+    cluster = spec.load(pathlib.Path("/tmp/cluster.yaml"), keys.Cluster)
+    engine = PACKAGE_BY_SOURCE[cluster.engine.packages or DEFAULT_SOURCE]
+    wanted = {"engine": engine, "with_engine": "needrestart", "nft": "nftables"}
+    bootstrap.apt_install(bootstrap.missing_packages(wanted), engine, bootstrap.PATIENCE_S)
+except (SpecError, bootstrap.BootstrapError) as error:
+    sys.exit(f"nodeagent: {error}")'
     apt-get clean
 fi
 

@@ -25,6 +25,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
+    from nodeagent.shared.engine_packages import Source
     from nodeagent.spec.cluster_secrets import ServerSecrets
     from nodeagent.spec.keys import Cluster
     from nodeagent.spec.spec import Role, Spec
@@ -79,6 +80,7 @@ def role_name(word: str) -> str:
 def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError for options that cannot be combined."""
     from nodeagent.agent.operations import user_data
+    from nodeagent.shared import engine_packages
 
     merge = merger_for(arguments.own_file)
     secrets_file: Path | None = arguments.secrets_file
@@ -92,34 +94,37 @@ def run(arguments: argparse.Namespace) -> int:
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
-        cluster = user_data.running_cluster(local_host())
+        host = local_host()
+        cluster = user_data.running_cluster(host)
+        source = engine_packages.source_on(host.files)
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
-        cluster, keys, remarks = complete_cluster_file(arguments)
+        cluster, keys, source, remarks = complete_cluster_file(arguments)
     if not cluster.join and cluster.servers > 1:
         log.warning(
             "the cluster file has no `join`, so this is for the first server alone; the others "
             "need its address there"
         )
     if arguments.role is None:
-        code = write_files_for_all_roles(cluster, secrets_file, keys, merge)
+        code = write_files_for_all_roles(cluster, secrets_file, keys, merge, source)
     else:
-        code = print_for_role(cluster, arguments.role, secrets_file, keys, merge)
+        code = print_for_role(cluster, arguments.role, secrets_file, keys, merge, source)
     warn_of_missing_settings(cluster, remarks)
     return code
 
 
 def complete_cluster_file(
     arguments: argparse.Namespace,
-) -> tuple[Cluster, ServerSecrets | None, list[str]]:
-    """Return the cluster file with its defaults, the keys that a backup needs, and any warnings."""
+) -> tuple[Cluster, ServerSecrets | None, Source, list[str]]:
+    """Return the completed cluster file, a backup's keys, the source of Docker, and warnings."""
     from nodeagent.agent.operations import user_data
     from nodeagent.commands import file_arguments
     from nodeagent.laptop import protection
     from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
     from nodeagent.machine import input_file
     from nodeagent.machine.network.http_download import WebFetcher
+    from nodeagent.shared.engine_packages import DEFAULT_SOURCE
     from nodeagent.spec import spec
     from nodeagent.spec.keys import Cluster
 
@@ -129,11 +134,11 @@ def complete_cluster_file(
     secrets_file = arguments.secrets_file or Path(SECRETS_FILE_NAME)
     # With `--role`, earlier user-data may never have been in a file.
     is_new = arguments.role is None and not secrets_file.exists()
-    keys, former = None, None
+    keys, former, source = None, None, DEFAULT_SOURCE
     if location and (arguments.restore or not cluster.restore.sha256):
         cluster, keys, former = with_backup(cluster, location, secrets_file)
     elif not (is_new and cluster.is_secured):  # new keys make a new cluster
-        former = next(earlier_specs(cluster.cluster, secrets_file), None)
+        former, source = next(earlier_user_data(cluster.cluster, secrets_file), (None, source))
     remarks = []
     if not cluster.consul.image:
         image, remark = default_consul_image(cluster.cluster, secrets_file, is_new=is_new)
@@ -150,7 +155,12 @@ def complete_cluster_file(
             "the cluster file has no `ports.cluster`, so these machines close the cluster's "
             "ports; for a running cluster whose servers do not, set it to open"
         )
-    return cluster, keys, remarks
+    if cluster.engine.packages is None and former is None and not is_new:
+        remarks.append(
+            "the cluster file has no `engine.packages`, so machines without Docker get it from "
+            "Docker's repository; for a running cluster with docker.io, set it to distribution"
+        )
+    return cluster, keys, source, remarks
 
 
 def merger_for(own_file: Path | None) -> Merge:
@@ -176,14 +186,14 @@ def warn_of_missing_settings(cluster: Cluster, remarks: Sequence[str]) -> None:
         )
 
 
-def earlier_specs(name: str, secrets_file: Path) -> Iterator[Spec]:
-    """Yield the specs in this cluster's user-data, in this directory and next to the keys."""
+def earlier_user_data(name: str, secrets_file: Path) -> Iterator[tuple[Spec, Source]]:
+    """Yield the specs and sources of Docker in this cluster's user-data, here and by the keys."""
     from nodeagent.laptop.directory import key_files
     from nodeagent.machine.linux.files import LocalFiles
 
-    for node in key_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
+    for node, source in key_files.earlier_user_data((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster == name:
-            yield node
+            yield node, source
 
 
 def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tuple[str, str]:
@@ -194,7 +204,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     """
     from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 
-    for node in earlier_specs(name, secrets_file):
+    for node, _ in earlier_user_data(name, secrets_file):
         if node.consul.archive:
             continue
         image = node.consul.image
@@ -235,7 +245,11 @@ def with_backup(
 
 
 def write_files_for_all_roles(
-    cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets | None, merge: Merge
+    cluster: Cluster,
+    secrets_file: Path | None,
+    keys: ServerSecrets | None,
+    merge: Merge,
+    source: Source,
 ) -> int:
     """Write the keys, if there are none, and user-data for each role to this directory.
 
@@ -262,7 +276,7 @@ def write_files_for_all_roles(
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
         keys = key_files.load_or_create_keys(file, files, pki, clock)
     now = clock.now()
-    paths_written = key_files.write_user_data(cluster, Path(), keys, pki, files, now, merge)
+    paths_written = key_files.write_user_data(cluster, Path(), keys, pki, files, now, merge, source)
     for path in paths_written:
         print(f"{path}: user-data for a {path.stem}")
     return Exit.OK
@@ -274,6 +288,7 @@ def print_for_role(
     secrets_file: Path | None,
     keys: ServerSecrets | None,
     merge: Merge,
+    source: Source,
 ) -> int:
     """Write user-data for one role to standard output.
 
@@ -296,7 +311,7 @@ def print_for_role(
         assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
         secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
-    text = merge(user_data.render(cluster, role, secrets_json))
+    text = merge(user_data.render(cluster, role, secrets_json, source))
     if secrets_json is not None:
         keep_private(STANDARD_OUTPUT)
     sys.stdout.write(text)

@@ -56,6 +56,8 @@ METRICS = Path("/var/lib/prometheus/node-exporter/nodeagent.prom")
 LOGIN_MESSAGE = Path("/run/motd.d/nodeagent")  # pam_motd(8) shows it while the self-test fails
 
 # These keep package upgrades from restarting an Engine outside of its node's update slot.
+APT = Path("/etc/apt")
+DPKG_INFO = Path("/var/lib/dpkg/info")  # NAME.md5sums exists while that package is installed
 UNATTENDED_UPGRADES = Path("/etc/apt/apt.conf.d/99nodeagent")
 NEEDRESTART = Path("/etc/needrestart/conf.d/nodeagent.conf")
 REBOOT_REQUIRED = Path("/run/reboot-required")  # Debian's and Ubuntu's packages write it
@@ -196,6 +198,7 @@ PUSH_LOCK = Path("/run/nodeagent-push.lock")  # on a server; not in RUN, which `
 PUSH_OLD_SPEC = PUSH / "old.yaml"  # the spec to roll back to
 PUSH_INSTALLED = PUSH / "installed"  # the digests of the specs that it has installed
 PUSH_OLD_RELEASE = PUSH / "old-release"  # the digest of the release to roll back to
+PUSH_SWITCH = PUSH / "switch"  # data/cloud-init/switch_engine.py, and what it records
 PUSH_DRAINED = PUSH / "drained"  # names the command that has drained this node, and has to end that
 
 # Persistent state: the user's Engine

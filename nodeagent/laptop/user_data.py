@@ -27,11 +27,12 @@ from typing import Any
 
 import yaml
 
-from nodeagent.core import file_limits, paths, port_numbers
+from nodeagent.core import file_limits, json_text, paths, port_numbers
 from nodeagent.core.errors import Problem, Secret, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import input_file
 from nodeagent.machine.protocols import Pki
+from nodeagent.shared.engine_packages import DEFAULT_SOURCE, PACKAGE_BY_SOURCE, Source, source_of
 from nodeagent.spec import cluster_secrets, document, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Agent, Cluster, Restore, server_names
@@ -75,7 +76,9 @@ $ask Job | xargs --no-run-if-empty systemctl cancel || :
 # Keeps the files that another part of the same user-data writes; by default, one list would replace
 # the other.
 MERGE_HOW = "list(append)+dict(no_replace,recurse_list)+str()"
-ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
+BOOTSTRAP_SCRIPT = "cloud-init/bootstrap.py"
+DOCKER_KEY = "cloud-init/docker.asc"
+_CONFIG_PATH = str(paths.USER_DATA_FILES / "bootstrap.json")
 # cloud-init's module `scripts_user` runs the files of this directory in the order of their names,
 # whether or not one fails: a script in user-data is `part-NNN`, and `runcmd` has that name.
 LAST_SCRIPT_PATH = "/var/lib/cloud/instance/scripts/zz-nodeagent"
@@ -125,9 +128,11 @@ def secrets_text(
 
 
 def staged_files(
-    cluster: Cluster, role: Role, secrets_json: Secret | None
+    cluster: Cluster, role: Role, secrets_json: Secret | None, source: Source = DEFAULT_SOURCE
 ) -> tuple[StagedFile, ...]:
     """Return the files that make a machine a node of this role; the last is the script to run.
+
+    A machine without Docker gets it from `source`, unless the cluster sets `engine.packages`.
 
     Raises SpecError if the cluster file lacks a setting that the role needs, and UsageError if
     secrets are missing, or are given although security is off.
@@ -147,7 +152,7 @@ def staged_files(
     config = {  # bootstrap.json
         "spec": str(paths.USER_DATA_FILES / "node.yaml"),
         "script": str(paths.CLOUD_INIT_SCRIPT),
-        **_apt_packages(cluster),
+        **_apt_packages(cluster, source),
     }
     if secrets_json is not None:
         staged.append(_staged_file("secrets.json", secrets_json.reveal()))
@@ -168,7 +173,8 @@ def staged_files(
     return (
         *staged,
         _staged_file("bootstrap.json", bootstrap_json),
-        _staged_file("bootstrap.py", read_bootstrap_script(), mode=0o644),
+        _staged_file("docker.asc", read_data_file(DOCKER_KEY), mode=0o644),
+        _staged_file("bootstrap.py", _shortened(read_data_file(BOOTSTRAP_SCRIPT)), mode=0o644),
         script,
     )
 
@@ -180,8 +186,27 @@ def with_setting(files: Sequence[StagedFile], key: str, value: object) -> tuple[
     return (dataclasses.replace(node_yaml, text=yaml.safe_dump(node, sort_keys=False)), *others)
 
 
-def read_bootstrap_script() -> str:
-    return (resources.files("nodeagent") / "data/cloud-init/bootstrap.py").read_text("utf-8")
+def engine_source(files: Iterable[StagedFile]) -> Source:
+    """Return the source of Docker in a new machine's files."""
+    config = next((file.text for file in files if file.path == _CONFIG_PATH), "")
+    try:
+        return source_of(json_text.parse(config)["engine"]) or DEFAULT_SOURCE
+    except (ValueError, LookupError, TypeError):
+        return DEFAULT_SOURCE
+
+
+def read_data_file(name: str) -> str:
+    """Return one of the program's files below data/."""
+    return (resources.files("nodeagent") / "data" / name).read_text("utf-8")
+
+
+def _shortened(script: str) -> str:
+    """Return a Python script without lines of comments and its functions' docstrings.
+
+    That leaves room for the user's own user-data at providers that accept only 16 or 32 KiB.
+    """
+    script = re.sub(r'(?m)(^(?:def |\) -> ).*:\n) +"""(?s:.*?)"""\n', r"\1", script)
+    return re.sub(r"(?m)^ *# .*\n", "", script)
 
 
 def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
@@ -203,14 +228,16 @@ def _staged_file(name: str, text: str, mode: int = 0o600) -> StagedFile:
     return StagedFile(str(paths.USER_DATA_FILES / name), mode, text)
 
 
-def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
+def render(
+    cluster: Cluster, role: Role, secrets_json: Secret | None, source: Source = DEFAULT_SOURCE
+) -> str:
     """Return the user-data for all nodes of this role. It may contain secrets.
 
     Raises as `staged_files` does, and UsageError if the result exceeds the providers' size limit.
     """
     entries = [
         {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
-        for file in staged_files(cluster, role, secrets_json)
+        for file in staged_files(cluster, role, secrets_json, source)
     ]
     defer_engine = ["cloud-init-per", "instance", "nodeagent", "sh", "-c", DEFER_ENGINE_SCRIPT]
     document = {"merge_how": MERGE_HOW, "bootcmd": [defer_engine], "write_files": entries}
@@ -295,9 +322,9 @@ def _dump_yaml(config: object) -> str:
     return yaml.dump(config, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
 
-def _apt_packages(cluster: Cluster) -> dict[str, str]:
+def _apt_packages(cluster: Cluster, source: Source) -> dict[str, str]:
     """Return the packages that a new machine installs if missing, by key in bootstrap.json."""
-    packages = {"engine": ENGINE_PACKAGE}
+    packages = {"engine": PACKAGE_BY_SOURCE[cluster.engine.packages or source]}
     if cluster.updates.window is not None:
         packages["with_engine"] = "needrestart"  # which restarts what uses an updated library
     # These two are for a machine that has no program with the name of their key.

@@ -7,6 +7,7 @@ different Consul.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import yaml
@@ -33,7 +34,8 @@ def parse(text: str, machine: str) -> dict[str, Any]:
 
 
 def _sections(cluster: Cluster) -> dict[str, Any]:
-    keys = spec.dump(cluster)
+    # The image has its Engine. As a setting of the cluster, this would switch other machines.
+    keys = spec.dump(replace(cluster, engine=replace(cluster.engine, packages=None)))
     # Always name the image, because the default changes between releases.
     keys["consul"] = {"image": cluster.consul.image, **keys.get("consul", {})}
     return {name: keys[name] for name in SECTIONS if name in keys}

@@ -641,7 +641,8 @@ class Updates:
     )
     packages: tuple[str, ...] = spec_key(
         UPDATES,
-        "what to update: `security` (the distribution's security updates), `engine` (the "
+        "what to update: `security` (the distribution's security updates, and the releases in "
+        "Docker's repository), `engine` (the "
         "Docker Engine and containerd packages), `consul` (its image is pulled again) and "
         "`nodeagent` (the newest release on any server)",
         ("security",),

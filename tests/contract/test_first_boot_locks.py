@@ -26,10 +26,9 @@ APT::Sandbox::User "root";
 WRAPPERS = {
     "apt-get": 'exec {real} "$@" -o DPkg::Lock::Timeout=0 -o Dir::Bin::dpkg={root}/bin/dpkg',
     "dpkg": 'exec {real} --root={root} --log=/dev/null --force-not-root --force-bad-path "$@"',
-    "timeout": "exit 124",
     "systemctl": "exit 0",
 }
-INSTALL = "import bootstrap; bootstrap.LOCK_PAUSE_S = 0.1; bootstrap.apt_install([{!r}], '')"
+INSTALL = "import bootstrap; bootstrap.LOCK_PAUSE_S = 0.1; bootstrap.apt_install([{!r}], '', 0)"
 
 
 @pytest.fixture

@@ -48,6 +48,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.terminal import confirm
+from nodeagent.shared import engine_packages
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Backups, Ports, Updates
 
@@ -336,6 +337,7 @@ def _own_file_removals(host: Host) -> list[Change]:
     changes: list[Change] = []
     changes += host_firewall.changes_to_close(host)
     changes += _unit_removals(host)
+    changes += [RemoveFile(path) for path in engine_packages.unused_apt_files(host.files)]
     for path in paths.SHELL_FILES:
         if host.files.exists(path):
             changes.append(RemoveFile(path))

@@ -49,8 +49,9 @@ from nodeagent.laptop.ssh.parallel import shared_property
 from nodeagent.laptop.ssh.readiness import NotReady, StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server, known_state
-from nodeagent.laptop.user_data import parse_files
+from nodeagent.laptop.user_data import engine_source, parse_files
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
+from nodeagent.shared.engine_packages import DEFAULT_SOURCE
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import spec
@@ -189,7 +190,8 @@ class Bootstrap:
         requested = [target for target in request.targets if target.name in requested_names]
         stopping = own_containers.to_start(requested, facts)
         with own_containers.started_on_failure(self.inspector, stopping):
-            self.installer.install_all(unfinished, {})
+            sources = self.node_files.chosen_sources(unfinished, facts)
+            self.installer.install_all(unfinished, {}, sources)
             self._wait_ready(request, requested)
         own_containers.start(self.inspector, stopping)
         server = as_listed((running_servers or request.servers)[0], facts)
@@ -302,9 +304,11 @@ class Bootstrap:
         )
         own_containers.refuse_auto_removed(targets, facts)
         cluster: Cluster
+        source = DEFAULT_SOURCE
         if server is not None:
             staged = self.node_files.from_server(as_listed(server, facts), targets)
             node_yaml = staged[targets[0].role][0].text
+            source = engine_source(staged[targets[0].role])
             cluster = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
             targets = self._with_addresses(targets, facts, cluster.address)
             staged = self.node_files.with_new_server_count(
@@ -320,7 +324,9 @@ class Bootstrap:
             )
         self._show_machines(request, facts, targets)
         self.say(self._describe_cluster(request, cluster, server))
-        changes = preflight.describe_changes(targets, facts, cluster)
+        chosen = self.node_files.chosen_sources(targets, facts)
+        source = cluster.engine.packages or source
+        changes = preflight.describe_changes(targets, facts, cluster, chosen, source)
         for line in (*changes, *own_containers.describe(targets, facts)):
             self.say(line)
         self._check_network(request, cluster, targets, running, facts)

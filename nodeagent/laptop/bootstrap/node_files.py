@@ -26,6 +26,7 @@ from nodeagent.laptop.ssh.installer import SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.user_data import StagedFile, secrets_text, staged_files, with_setting
 from nodeagent.machine.protocols import Clock, Pki, Web
+from nodeagent.shared.engine_packages import Source
 from nodeagent.spec import cluster_secrets, editing, spec
 from nodeagent.spec.keys import Agent, Cluster, Restore
 from nodeagent.spec.spec import Role, Spec
@@ -126,7 +127,17 @@ class NodeFiles:
             self._warn_of_differences(target, facts[target.name], image, files[target.name])
             if facts[target.name].is_booting:
                 self.say(f"{target.name}: its installation begins when cloud-init has ended")
-        self.installer.install_all(targets, files)
+        self.installer.install_all(targets, files, self.chosen_sources(targets, facts))
+
+    def chosen_sources(self, targets: Sequence[Target], facts: FactsByName) -> dict[str, Source]:
+        """Return `engine.packages` by name, for the machines for which the directory sets it."""
+        sources: dict[str, Source] = {}
+        for target in targets:
+            own_yaml = self.directory.node_yaml(facts[target.name].hostname)
+            source = own_yaml.engine_source or self.directory.cluster_yaml().engine_source
+            if source is not None:
+                sources[target.name] = source
+        return sources
 
     def _warn_of_differences(
         self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
@@ -139,7 +150,7 @@ class NodeFiles:
         if "engine" not in image:
             return
         node = spec.parse(files[0].text, f"node.yaml of {target.name}", Spec)
-        if spec.dump(node.engine) != image["engine"]:
+        if spec.dump(replace(node.engine, packages=None)) != image["engine"]:
             self.say(
                 f"{target.name}: its image was baked with another `engine` than the cluster has, "
                 f"and it gets the cluster's; to keep the image's, put that into "

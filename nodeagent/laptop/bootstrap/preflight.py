@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from nodeagent.core import paths
@@ -16,9 +16,9 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError, own_line
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.user_data import ENGINE_PACKAGE
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
 from nodeagent.machine.release.release_file import python_problem, release_processor
+from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, SETTING, Source, source_of
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -50,7 +50,7 @@ def check_docker(
     for target in targets:
         name, docker = target.name, facts[target.name].docker
         if docker.is_snap:
-            commands = ("snap stop --disable docker", f"apt-get install --yes {ENGINE_PACKAGE}")
+            commands = ("snap stop --disable docker", "apt-get install --yes docker.io")
             fix = " && ".join(map(target.login.command_line, commands))
             raise RefusedError(
                 f"{name} has the docker snap, which takes no options from {paths.DAEMON_JSON}. "
@@ -89,12 +89,20 @@ def check_consul_ports(name: str, used: Collection[int], cluster: Cluster, locat
 
 
 def describe_changes(
-    targets: Sequence[Target], facts: FactsByName, cluster: Cluster
+    targets: Sequence[Target],
+    facts: FactsByName,
+    cluster: Cluster,
+    chosen: Mapping[str, Source],
+    default: Source,
 ) -> Iterator[str]:
-    """Yield the planned changes to the new machines, grouping machines with the same changes."""
+    """Yield the planned changes to the new machines, grouping machines with the same changes.
+
+    A machine's source of Docker is the one that the user has `chosen` for it, or else `default`.
+    """
     names_by_change: dict[str, list[str]] = {}
     for target in targets:
-        names_by_change.setdefault(_describe_change(facts[target.name]), []).append(target.name)
+        change = _describe_change(facts[target.name], chosen.get(target.name), default)
+        names_by_change.setdefault(change, []).append(target.name)
     for change, names in names_by_change.items():
         yield f"{', '.join(names)}: {change}"
     if cluster.ports.is_cluster_closed:
@@ -105,10 +113,13 @@ def describe_changes(
         yield "Of the ports that containers publish, only those in ports.public will answer others."
 
 
-def _describe_change(machine: MachineFacts) -> str:
+def _describe_change(machine: MachineFacts, chosen: Source | None, default: Source) -> str:
     docker = machine.docker
     if not docker.is_installed:
-        change = f"will get nodeagent, Consul, and Docker from the package {ENGINE_PACKAGE}"
+        source = chosen or default
+        origin = " in Docker's apt repository" if source == "docker" else ""
+        package = PACKAGE_BY_SOURCE[source]
+        change = f"will get nodeagent, Consul, and Docker from the package {package}{origin}"
     else:
         words = ["Docker", docker.version, f"({docker.package})" if docker.package else ""]
         change = f"will get nodeagent and Consul; {' '.join(filter(None, words))} "
@@ -120,6 +131,8 @@ def _describe_change(machine: MachineFacts) -> str:
             )
     if docker.containers:
         change += f", and its running containers ({docker.containers}) stop for that"
+    if chosen and source_of(docker.package) not in (None, chosen):
+        change += f"; the next push replaces {docker.package}, because {SETTING} is {chosen}"
     return f"{change}; ufw gets rules for the cluster" if machine.has_ufw else change
 
 

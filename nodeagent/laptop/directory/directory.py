@@ -30,6 +30,7 @@ from nodeagent.laptop.directory.fingerprints import (
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.protocols import Files
+from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, Source
 from nodeagent.spec import document, editing, keys, spec
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Restore
 from nodeagent.spec.spec import Role, Spec
@@ -87,6 +88,13 @@ class ClusterYaml:
         """Its `address`; "" if it has none, or one that `parse` will reject."""
         address = (self.content or {}).get("address")
         return str(address) if keys.ADDRESS.error_hint(address) is None else ""
+
+    @property
+    def engine_source(self) -> Source | None:
+        """Its `engine.packages`; None if it has none, or one that `parse` will reject."""
+        engine = (self.content or {}).get("engine")
+        written = engine.get("packages") if isinstance(engine, dict) else None
+        return next((source for source in PACKAGE_BY_SOURCE if source == written), None)
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
         """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""

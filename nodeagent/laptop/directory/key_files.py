@@ -15,6 +15,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, SpecError
 from nodeagent.laptop import user_data
 from nodeagent.machine.protocols import Clock, Files, Pki
+from nodeagent.shared.engine_packages import DEFAULT_SOURCE, Source
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Cluster
@@ -43,6 +44,7 @@ def write_user_data(
     files: Files,
     now: float,
     merge: Callable[[str], str] = lambda ours: ours,
+    source: Source = DEFAULT_SOURCE,
 ) -> list[Path]:
     """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
 
@@ -56,7 +58,7 @@ def write_user_data(
         if server_secrets is not None:
             secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
         file = directory / f"{role}.yaml"
-        texts[file] = merge(user_data.render(cluster, role, secrets_json))
+        texts[file] = merge(user_data.render(cluster, role, secrets_json, source))
     replace_user_data(texts, files)
     return list(texts)
 
@@ -79,14 +81,15 @@ def refuse_other_files(user_data_files: Iterable[Path], files: Files) -> None:
             raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
 
 
-def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
-    """Yield the specs in the user-data of these directories; any other file is skipped."""
+def earlier_user_data(directories: Iterable[Path], files: Files) -> Iterator[tuple[Spec, Source]]:
+    """Yield the spec and the source of Docker in each user-data file of these directories."""
     for directory, role in itertools.product(directories, get_args(Role)):
         path = directory / f"{role}.yaml"
         try:
-            for file in user_data.parse_files(files.read(path) or ""):
+            staged = user_data.parse_files(files.read(path) or "")
+            for file in staged:
                 if file.path == str(paths.USER_DATA_FILES / "node.yaml"):
-                    yield spec.parse(file.text, str(path), Spec)
+                    yield spec.parse(file.text, str(path), Spec), user_data.engine_source(staged)
         except (HostError, SpecError, LookupError, TypeError, ValueError):
             continue
 

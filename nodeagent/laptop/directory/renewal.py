@@ -17,7 +17,7 @@ from nodeagent.laptop.directory.key_files import replace_user_data
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
-from nodeagent.laptop.user_data import parse_files, render
+from nodeagent.laptop.user_data import engine_source, parse_files, render
 from nodeagent.machine.protocols import Pki, RemoteShell
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
@@ -77,7 +77,12 @@ def fetch_user_data(
     except (ValueError, AttributeError) as error:
         raise HostError("read", source, "it names no release") from error
     keys = secrets_in_user_data(user_data)
-    return render(Cluster(**values), role, Secret(keys) if keys else None)
+    return render(
+        Cluster(**values),
+        role,
+        Secret(keys) if keys else None,
+        engine_source(parse_files(user_data)),
+    )
 
 
 def secrets_in_user_data(user_data: str) -> str:

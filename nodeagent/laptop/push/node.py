@@ -28,8 +28,15 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import MAX_PARALLEL, SCRIPT_TIMEOUT_S
-from nodeagent.laptop.user_data import StagedFile, tar_archive
+from nodeagent.laptop.user_data import (
+    BOOTSTRAP_SCRIPT,
+    DOCKER_KEY,
+    StagedFile,
+    read_data_file,
+    tar_archive,
+)
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, SETTING, Source
 
 UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec
 
@@ -74,6 +81,24 @@ command -v apt-get >/dev/null || exit 0
 export DEBIAN_FRONTEND=noninteractive
 apt-get -q update >/dev/null 2>&1
 apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends nftables >/dev/null
+"""
+SWITCH_FILES = (DOCKER_KEY, BOOTSTRAP_SCRIPT, "cloud-init/switch_engine.py")
+# In these two, $1 is the Engine's new package.
+DOWNLOAD_ENGINE_SCRIPT = f"""{_PREAMBLE}
+sync ./*
+mkdir -p {paths.PUSH_SWITCH}
+mv ./* {paths.PUSH_SWITCH}
+umask 022
+python3 -B {paths.PUSH_SWITCH}/switch_engine.py download "$1" >/dev/null
+"""
+# In a unit, so that dpkg is not killed if the connection is lost.
+SWITCH_ENGINE_SCRIPT = f"""cd {paths.PUSH_SWITCH} || exit
+systemd-run --quiet --wait --collect --property=StandardError=append:"$PWD/errors.$$" \\
+    python3 -B "$PWD/switch_engine.py" install "$1"
+code=$?
+cat errors.$$ >&2
+rm -f errors.$$
+exit $code
 """
 # $2 is the file of the release to install, or "" for the installed one. `systemctl start` waits for
 # the restart that `install` has requested, so that any later status is that of the new agent.
@@ -152,6 +177,8 @@ class NodePush:
 
     def _apply(self) -> None:
         self._has_only_begun = False
+        if self.plan.switch_to:
+            self._switch_engine(self.plan.switch_to)
         if problem := self._install_new() or self._wait_ready():
             self._roll_back(problem)
 
@@ -206,6 +233,27 @@ class NodePush:
             cause = in_place_of_spec(failure_cause(result), self.cluster.directory, plan)
             raise RefusedError(f"{plan.machine.name} was not changed: {cause}{hint}")
         self._has_only_begun = True
+        if plan.switch_to:
+            self._download_engine(plan.switch_to)
+
+    def _download_engine(self, source: Source) -> None:
+        """Download the other source's packages; raises RefusedError if they cannot be used."""
+        package = PACKAGE_BY_SOURCE[source]
+        self._show_progress(f"download {package}")
+        files = {Path(name).name: read_data_file(name) for name in SWITCH_FILES}
+        result = self._call(DOWNLOAD_ENGINE_SCRIPT, package, files=files)
+        if result.exit_code != 0:
+            raise RefusedError(f"{self.plan.machine.name} was not changed: {failure_cause(result)}")
+
+    def _switch_engine(self, source: Source) -> None:
+        """Replace Docker's packages; raises HostError, and the node then stays out of service."""
+        package = PACKAGE_BY_SOURCE[source]
+        self._show_progress(f"install {package}")
+        result = self._call(SWITCH_ENGINE_SCRIPT, package)
+        if result.exit_code != 0:
+            hint = f"fix that and push again; {_describe_way_back(source)}"
+            action = f"install {package} on"
+            raise HostError(action, self.plan.machine.name, failure_cause(result), hint)
 
     def _install_new(self) -> str:
         """Install the new spec and release; return why that has failed, or ""."""
@@ -248,6 +296,10 @@ class NodePush:
         name = plan.machine.name
         directory = self.cluster.directory
         problem = in_place_of_spec(problem, directory, plan)
+        kept = ""
+        if plan.switch_to:
+            package = PACKAGE_BY_SOURCE[plan.switch_to]
+            kept = f". It keeps {package}; {_describe_way_back(plan.switch_to)}"
         self._show_progress("roll back")
         old_release = ""
         digest = plan.state.confirmed_release
@@ -264,14 +316,14 @@ class NodePush:
             diagnose = shell_command("nodeagent", "diagnose", directory.path)
             raise RefusedError(
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
-                f"either: {failure}. See" + own_line(diagnose) + ", and then push again"
+                f"either: {failure}. See" + own_line(diagnose) + f", and then push again{kept}"
             )
         self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"
         files = describe_sources(directory, plan) or directory.path
         raise RefusedError(
             f"the push has stopped at {name}: {problem}. It has its old {restored} back and is "
-            f"ready; correct the settings in {files}, and push again"
+            f"ready; correct the settings in {files}, and push again{kept}"
         )
 
     def _call(
@@ -295,6 +347,11 @@ class NodePush:
 
     def _show_progress(self, activity: str) -> None:
         self.cluster.say(Progress.of(self.plan.machine.name, activity))
+
+
+def _describe_way_back(source: Source) -> str:
+    other = next(each for each in PACKAGE_BY_SOURCE if each != source)
+    return f"to go back to {PACKAGE_BY_SOURCE[other]}, push with `{SETTING}: {other}`"
 
 
 def run_in_parallel(cluster: RemoteCluster, pushes: Sequence[NodePush]) -> None:

@@ -37,6 +37,11 @@ def node_state() -> "dict[str, Any]":
     status_json = status.communicate()[0]
     found = None if "--version" in sys.argv else _AGENT_VERSION.search(status_json)
     version_line = f"nodeagent {found[1]}" if found else output_of(paths.LAUNCHER, "--version")
+    packages = [
+        name
+        for name in ("docker.io", "docker-ce")
+        if file_size(f"{paths.DPKG_INFO}/{name}.md5sums")
+    ]
     return {
         "processor": platform.machine(),
         "hostname": platform.node(),
@@ -62,6 +67,8 @@ def node_state() -> "dict[str, Any]":
         "has_autolock": has_autolock(info),
         "is_swarm_leader": _is_swarm_leader(info),
         "boot_id": read_text(paths.BOOT_ID).strip(),
+        "engine_package": "".join(packages[:1]),
+        "switching_to": read_text(f"{paths.PUSH_SWITCH}/target"),
         "lacks_nft": not os.path.exists(paths.NFT),
     }
 

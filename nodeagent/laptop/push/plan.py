@@ -26,6 +26,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.shared.consul_version import format_version, requested_version
 from nodeagent.shared.disruption import Disruption
+from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, SETTING, Source, source_of
 from nodeagent.spec import daemon_json, editing, spec, value_types
 from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.editing import Key, Settings
@@ -102,12 +103,13 @@ class NodePlan:
     merge: Merge
     release: Release | None = None  # None: nodeagent stays as it is
     has_peers: bool = True  # the cluster has other nodes
+    switch_to: Source | None = None  # None: Docker's packages stay as they are
 
     @property
     def has_work(self) -> bool:
         is_spec_new = self.new_text != self.state.spec
         is_unfinished = self.state.is_push_unfinished or self.state.is_drained_by_push
-        return is_spec_new or self.release is not None or is_unfinished
+        return is_spec_new or bool(self.release or self.switch_to) or is_unfinished
 
     @cached_property
     def present(self) -> Spec:
@@ -144,7 +146,7 @@ class NodePlan:
         if self.state.is_as_found:
             return False
         present = self.present
-        if self.may_reboot or self.new.engine.log != present.engine.log:
+        if self.switch_to or self.may_reboot or self.new.engine.log != present.engine.log:
             return True
         options = dict(present.engine.options or {})
         new_options = dict(self.new.engine.options or {})
@@ -248,7 +250,19 @@ def plan_node(
     new_text = old_text
     if merge.changes:
         new_text = editing.with_settings(old_text, new, [each.key for each in merge.changes])
-    return NodePlan(machine, state, old, old_text, new, new_text, merge)
+    switch_to = None if only else _source_to_switch_to(state, new)
+    return NodePlan(machine, state, old, old_text, new, new_text, merge, switch_to=switch_to)
+
+
+def _source_to_switch_to(state: NodeState, new: Spec) -> Source | None:
+    """Return the source whose packages a node has to install; None if it keeps its Engine.
+
+    An unfinished switch is completed, or reverted if the setting now has the other source.
+    """
+    if unfinished := source_of(state.switching_to):
+        return new.engine.packages or unfinished
+    is_other = source_of(state.engine_package) not in (None, new.engine.packages)
+    return new.engine.packages if is_other and not state.is_as_found else None
 
 
 def _parse(text: str, file: str) -> Spec:
@@ -392,6 +406,10 @@ def _describe_consequences(plan: NodePlan) -> Iterator[str]:
         yield "it gets the cluster's key"
     if plan.needs_nftables:
         yield "it gets the package nftables"
+    if plan.switch_to:
+        yield f"its Docker packages are replaced with {PACKAGE_BY_SOURCE[plan.switch_to]}"
+    elif plan.new.engine.packages != plan.old.engine.packages and not plan.state.engine_package:
+        yield "its Docker Engine is kept, because it is neither docker.io nor docker-ce"
     if plan.new.network.fit_mtu != plan.old.network.fit_mtu:
         yield "if that lowers the MTU, its Docker Engine restarts ten minutes later"
     if plan.is_drained_first:
@@ -523,6 +541,11 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
     if plan.has_work and plan.state.is_paused:
         resume = plan.machine.login.command_line("nodeagent resume")
         raise RefusedError(f"{name} is paused: add --without {name}, or run" + own_line(resume))
+    if plan.switch_to and plan.state.is_classic:
+        raise RefusedError(
+            f"{name} is in a classic Swarm, which needs the Engine that it has: remove {SETTING} "
+            f"from {describe_sources(directory, plan) or directory.path}"
+        )
     if plan.state.has_autolock and plan.restarts_engine:
         command = plan.machine.login.command_line("docker swarm update --autolock=false")
         raise RefusedError(

@@ -27,14 +27,19 @@ from nodeagent.laptop.ssh.readiness import PROGRESS_INTERVAL_S, StatusWatcher, p
 from nodeagent.laptop.user_data import StagedFile, parse_files, tar_archive
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, Source
 from nodeagent.spec.spec import Role
 
 # cloud-init may still be installing packages, and would run the same script concurrently. The files
-# are tested first because `cloud-init status` takes half a second even when it has finished.
+# are tested first because `cloud-init status` takes half a second even when it has finished. $1
+# is the Engine's package, if the directory chooses one; it may be new since a failed attempt.
 INSTALL_SCRIPT = f"""
 ! [ -e {paths.CLOUD_INIT_ENABLED} ] || [ -e {paths.CLOUD_INIT_RESULT} ] ||
     cloud-init status --wait >/dev/null || :
-tar -x --no-same-owner -C / && exec sh {paths.CLOUD_INIT_SCRIPT}
+tar -x --no-same-owner -C / || exit
+config={paths.USER_DATA_FILES}/bootstrap.json
+[ -z "$1" ] || sed -i 's/"engine": "[^"]*"/"engine": "'"$1"'"/' $config
+NODEAGENT_ATTENDED=1 exec sh {paths.CLOUD_INIT_SCRIPT}
 """
 # Stores standard input as the file $1 if its SHA-256 is $2. Other machines request the file by that
 # name, so an incomplete upload must never have it.
@@ -73,9 +78,14 @@ class SshInstaller:
         )
 
     def install_all(
-        self, targets: Sequence[Target], files: Mapping[str, Sequence[StagedFile]]
+        self,
+        targets: Sequence[Target],
+        files: Mapping[str, Sequence[StagedFile]],
+        sources: Mapping[str, Source],
     ) -> None:
         """Install these nodes in parallel, each from its entry in `files`.
+
+        An entry in `sources` replaces the source of Docker in a node's files.
 
         A failure is printed immediately, but raised only when the other installations have
         finished, so that apt is not interrupted.
@@ -83,14 +93,16 @@ class SshInstaller:
 
         def install_one(target: Target) -> None:
             try:
-                self.install(target, files.get(target.name, ()))
+                self.install(target, files.get(target.name, ()), sources.get(target.name))
             except HostError as error:
                 self.say(f"{target.name}: its installation has failed: {error.cause}")
                 raise
 
         in_parallel(install_one, targets)
 
-    def install(self, target: Target, files: Iterable[StagedFile]) -> None:
+    def install(
+        self, target: Target, files: Iterable[StagedFile], source: Source | None = None
+    ) -> None:
         """Install a node from these files, and from any that an earlier call left behind.
 
         The agent starts while apt is still running, so its progress is reported in the meantime.
@@ -102,6 +114,7 @@ class SshInstaller:
                 self.shell.call,
                 target.ssh,
                 INSTALL_SCRIPT,
+                PACKAGE_BY_SOURCE[source] if source else "",
                 stdin=content,
                 timeout_s=INSTALL_TIMEOUT_S,
             )

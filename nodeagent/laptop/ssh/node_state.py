@@ -47,6 +47,8 @@ class NodeState:
     is_paused: bool = False
     is_classic: bool = False
     engine_version: str = ""
+    engine_package: str = ""  # "" unless it is one that `engine.packages` can choose
+    switching_to: str = ""  # the package that an unfinished switch installs
     has_autolock: bool = False  # only a manager knows
     is_swarm_leader: bool = False
     lacks_nft: bool = False

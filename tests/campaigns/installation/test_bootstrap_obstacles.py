@@ -56,6 +56,7 @@ def machines(lab: Lab, laptop: Laptop) -> Iterator[Machines]:
     (home / "bin/nodeagent").symlink_to(cluster.release())
     (home / "consul").write_text(EXITING_CONSUL)
     (home / "consul").chmod(0o755)
+    repositories.choose_debians_engine(home / "demo")
     with registry.started(lab, home, is_open=True) as authority:
         try:
             for name, address in ADDRESSES.items():
@@ -171,12 +172,9 @@ def test_a_failed_installation_holds_up_no_other(laptop: Laptop, machines: Machi
     server = machines["server1"]
     sources = server.read(SOURCES)
     server.write(SOURCES, f"deb [trusted=yes] http://{GATEWAY}:9/debian ./\n")
-    with ThreadPoolExecutor(1) as pool:
-        failed = pool.submit(typed, laptop, BOOTSTRAP, Exit.WAITING)
-        wait_said(laptop, f"apt tries again after: E: Failed to fetch http://{GATEWAY}:9/debian")
-        server.write(SOURCES, repositories.nftables_source(laptop.lab))
-        said = failed.result()
-    assert re.search(r"its installation has failed: could not install docker.io: E: ", said)
+    said = typed(laptop, BOOTSTRAP, Exit.WAITING)
+    cause = f"as apt-get update fails: E: Failed to fetch http://{GATEWAY}:9/debian"
+    assert f"its installation has failed: could not install docker.io, {cause}" in said
     for name in ("server2", "server3", "worker1"):
         assert not cluster.inside(machines[name], str(paths.CLOUD_INIT_SCRIPT)).exists()
     server.write(SOURCES, sources)

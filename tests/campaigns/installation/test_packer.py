@@ -40,7 +40,7 @@ def test_a_machine_without_cloud_init_gets_the_packages_of_a_first_boot(
         repositories.use_only(machine, *(f"deb [trusted=yes] {url} ./\n" for url in urls))
         machine.boot()
         machine.wait_booted()
-        pack(machine, data, tmp_path)
+        pack(machine, repositories.with_debians_engine(data), tmp_path)
         listed = machine.sh("dpkg --get-selections | grep -w install | cut -f 1").split()
         assert {"docker.io", "docker-cli", "needrestart", "nftables"} <= set(listed)
         assert "git" not in listed

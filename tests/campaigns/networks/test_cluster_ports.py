@@ -242,6 +242,7 @@ def timed_bootstrap(lab: Lab, home: Path, release: Path, option: str) -> tuple[f
         for name in cluster.PAIR:
             repositories.leave_engine_to_apt(owner.rent(name))
         owner.boot_and_list()
+        repositories.choose_debians_engine(home / "demo")
         owner.laptop.must("nodeagent --version")  # which unpacks it
         began_s, used_s = time.monotonic(), host.processor_s(lab.slug)
         owner.laptop.must(f"{BOOTSTRAP} {option}")

@@ -1,6 +1,7 @@
 """The README's four machines, and its reader, who has got as far as an application that answers.
 
 No registry is in reach, so the machines are handed Consul's image and a stand-in for `caddy:2`.
+Neither is Docker's repository, so the cluster's directory chooses Debian's packages.
 """
 
 from __future__ import annotations
@@ -70,6 +71,7 @@ def booted(lab: Lab, nodes: list[Machine], home: Path) -> Laptop:
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
     with_image = "server2" if len(nodes) > 1 else nodes[0].name
     hand_over_consul = owners_account.without_a_registry(home, with_image)
+    repositories.choose_debians_engine(home / "demo")
     for machine in nodes:
         let_in(machine, ADDRESSES[machine.name], key)
         hand_over_consul(machine)

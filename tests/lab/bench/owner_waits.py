@@ -31,7 +31,7 @@ from tests.lab.observers.units import engine_pid
 from tests.lab.rig import images
 from tests.lab.rig.host import LabError, Waiting, run, wait_until
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.standins import debian_archive, delayed_link
+from tests.lab.standins import debian_archive, delayed_link, repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
@@ -172,7 +172,7 @@ def _by_nodeagent(laptop: Laptop, machines: list[Machine], program: Path) -> Mea
     (laptop.home / "bin/nodeagent").symlink_to(program)
     lines = [f"{machine.name} {machine.address}\n" for machine in machines]
     (laptop.home / "machines.txt").write_text("".join(lines), "utf-8")
-    (laptop.home / "demo").mkdir(0o700)
+    repositories.choose_debians_engine(laptop.home / "demo")
     _add_settings(laptop, {"consul": _place_consul_image(machines[0])})
     laptop.must("nodeagent --version")
     yield from _bootstrap(laptop, machines, "nodeagent bootstrap demo machines.txt")
@@ -190,7 +190,7 @@ def _pushes(laptop: Laptop, machines: list[Machine]) -> Measured:
             _require("15m" in machine.read(str(paths.SPEC)), f"{machine.name} has its old spec")
     yield from timing.rows(PUSH_WITHOUT_RESTART)
 
-    _add_settings(laptop, {"engine": {"log": {"max_file": 4}}})
+    laptop.must("sed -i '/^engine:/a\\  log: {max_file: 4}' demo/cluster.yaml")
     timing = _timed(laptop, PUSH)
     for machine, engine in zip(machines, engines, strict=True):
         options = json.loads(machine.read(str(paths.DAEMON_JSON)))

@@ -16,6 +16,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour
 from tests.lab.rig.lab import Lab, Machine
+from tests.lab.standins import repositories
 
 TOLD = "/var/log/cloud-init-output.log"
 
@@ -115,9 +116,8 @@ def engine_starts(machine: Machine) -> int:
 @contextmanager
 def while_apt_is_held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
     """A machine without an Engine, whose agent has done all that it can while apt is held."""
-    machine = lab.machine(
-        "ways-plain", address="10.10.0.48", user_data=cluster.user_data(data, "server")
-    )
+    user_data = cluster.user_data(repositories.with_debians_engine(data), "server")
+    machine = lab.machine("ways-plain", address="10.10.0.48", user_data=user_data)
     try:
         plain = flavour("trixie")
         inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour
@@ -119,6 +120,18 @@ def _install_files(machine: Machine, files: Sequence[Path]) -> None:
 def _dpkg(machine: Machine, *arguments: str) -> None:
     inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
     host.run(*inside, "DEBIAN_FRONTEND=noninteractive", "dpkg", *arguments, timeout_s=240)
+
+
+def with_debians_engine(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a cluster file for machines without Docker, which cannot reach Docker's repository."""
+    return {**data, "engine": {**data.get("engine", {}), "packages": "distribution"}}
+
+
+def choose_debians_engine(directory: Path) -> None:
+    """The same for the cluster directory that `bootstrap` is about to use."""
+    directory.mkdir(0o700, exist_ok=True)
+    with (directory / "cluster.yaml").open("a", encoding="utf-8") as file:
+        file.write("engine:\n  packages: distribution\n")
 
 
 def leave_engine_to_apt(machine: Machine) -> None:

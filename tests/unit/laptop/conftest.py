@@ -18,4 +18,4 @@ def _cache_yaml(monkeypatch: pytest.MonkeyPatch) -> None:
 def _short_bootstrap(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The script is most of all user-data, and only the tests in user_data/ look at it."""
     if request.path.parent.name != "user_data":
-        monkeypatch.setattr(user_data, "read_bootstrap_script", lambda: "import sys\npass\n")
+        monkeypatch.setattr(user_data, "read_data_file", lambda _name: "import sys\npass\n")

@@ -100,6 +100,8 @@ class Shell:
     keys_sent_to: list[str] = field(default_factory=list)
     forced_drains: list[str] = field(default_factory=list)
     reboots: list[tuple[str, str]] = field(default_factory=list)  # each with who had drained it
+    switches: list[tuple[str, str]] = field(default_factory=list)  # of Docker's packages, likewise
+    failing: set[tuple[str, str]] = field(default_factory=set)  # machines, with a switch's script
     user_data_from: set[str] = field(default_factory=set)
     stops_tasks_with: str = "never"  # no service has a task while a spec has this
 
@@ -268,8 +270,18 @@ class Shell:
                 return self._take_out(node, script, arguments, stdin)
         return 0
 
+    def _switch_engine(self, node: Node, script: str, package: str) -> int:
+        has_failed = (node.hostname, script) in self.failing
+        if script == push_node.SWITCH_ENGINE_SCRIPT:
+            self.switches.append((node.hostname, node.drained_by))
+            node.reported["engine_package"] = "" if has_failed else package
+            node.reported["switching_to"] = package if has_failed else ""
+        return int(has_failed)
+
     def _take_out(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
         match script:
+            case push_node.DOWNLOAD_ENGINE_SCRIPT | push_node.SWITCH_ENGINE_SCRIPT:
+                return self._switch_engine(node, script, arguments[0])
             case reboot.REBOOT_SCRIPT:
                 self.reboots.append((node.hostname, node.drained_by))
                 self.model.reboot(node)

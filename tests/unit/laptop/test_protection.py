@@ -34,7 +34,7 @@ def generate(keys: str, *options: str) -> int:
 
 
 def written() -> Spec:
-    server, worker = key_files.earlier_specs([Path()], LocalFiles())
+    (server, _), (worker, _) = key_files.earlier_user_data([Path()], LocalFiles())
     assert (server.ports, server.network) == (worker.ports, worker.network)
     return server
 

@@ -87,7 +87,7 @@ def occurrences(text, data):
 
 @pytest.mark.parametrize("key", KINDS)
 def test_a_setting_is_refused_or_reaches_the_node_unchanged(key, monkeypatch):
-    monkeypatch.setattr(user_data, "read_bootstrap_script", lambda: "import sys\npass\n")
+    monkeypatch.setattr(user_data, "read_data_file", lambda _name: "import sys\npass\n")
     cases = [(text, cluster) for text, cluster in accepted(key) if not is_plain(text)]
     assert bool(cases) == (key in FREE_TEXT)
     for text, cluster in cases[:8]:

@@ -34,6 +34,8 @@ ENGINE_PACKAGES = (
     "runc",
     "runc-stable",
 )
+# Docker publishes its security fixes only as ordinary releases, and does not mark them.
+_DOCKERS_PACKAGES = ("docker-ce", "docker-ce-cli", "containerd.io")
 
 
 @frozen_dataclass
@@ -50,7 +52,8 @@ def select_upgrades(updates: Updates, updater: PackageManager) -> DuePackages:
     held = []
     for newest in updater.upgrades():
         is_engine_package = newest.name in ENGINE_PACKAGES
-        is_wanted = newest.is_security and "security" in updates.packages
+        is_security = newest.is_security or newest.name in _DOCKERS_PACKAGES
+        is_wanted = is_security and "security" in updates.packages
         if not is_wanted and not (is_engine_package and "engine" in updates.packages):
             continue
         if not is_engine_package or _is_major_version_allowed(updates, newest):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import base64
+import gzip
+import hashlib
 import json
 import re
 import subprocess
 import uuid
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -22,7 +26,7 @@ from nodeagent.machine.pki.seeds import ORDER
 from nodeagent.spec import cluster_secrets as spec_cluster_secrets
 from nodeagent.spec import spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.keys import Agent, Cluster
+from nodeagent.spec.keys import Agent, Cluster, Engine, Ports
 from nodeagent.spec.spec import Role, Spec
 from tests import programs
 from tools import render_examples
@@ -78,7 +82,12 @@ def test_the_example_of_machines_from_an_image_expects_the_program_there() -> No
 
 def test_user_data_runs_the_bootstrap_script_as_committed() -> None:
     document = user_data.render(cluster(), "server", None)
-    assert files_of(document)[f"{STAGE}/bootstrap.py"]["content"] == BOOTSTRAP.read_text("utf-8")
+    committed = ast.parse(BOOTSTRAP.read_text("utf-8"))
+    for node in committed.body:
+        if isinstance(node, ast.FunctionDef) and ast.get_docstring(node):
+            del node.body[0]
+    staged = ast.parse(files_of(document)[f"{STAGE}/bootstrap.py"]["content"])
+    assert ast.dump(staged) == ast.dump(committed)
     at_every_boot = files_of(document)["/var/lib/cloud/scripts/per-boot/nodeagent"]
     assert at_every_boot["permissions"] == "0755"
     assert at_every_boot["content"].splitlines()[-1] == (
@@ -104,10 +113,45 @@ def test_the_script_gets_the_source_of_nodeagent(agent: dict[str, str]) -> None:
     assert json.loads(staged[f"{STAGE}/bootstrap.json"]["content"]) == {
         "spec": f"{STAGE}/node.yaml",
         "script": str(paths.CLOUD_INIT_SCRIPT),
-        "engine": "docker.io",
+        "engine": "docker-ce",
         **agent,
     }
     assert f"{STAGE}/secrets.json" not in staged
+
+
+def test_user_data_has_the_key_that_docker_publishes() -> None:
+    """The digest is that of https://download.docker.com/linux/debian/gpg, and of Ubuntu's."""
+    key = files_of(user_data.render(cluster(), "server", None))[f"{STAGE}/docker.asc"]["content"]
+    digest = "1500c1f56fa9e26b9b8f42452a553675796ade0807cdce11975eb98170b3a570"
+    assert hashlib.sha256(key.encode()).hexdigest() == digest
+
+
+@pytest.mark.parametrize(
+    ("setting", "servers_have", "package"),
+    [
+        (None, "docker", "docker-ce"),
+        (None, "distribution", "docker.io"),
+        ("docker", "distribution", "docker-ce"),
+        ("distribution", "docker", "docker.io"),
+    ],
+)
+def test_docker_comes_from_the_setting_or_else_from_the_servers_source(
+    setting, servers_have, package
+) -> None:
+    shared = replace(cluster(), engine=Engine(packages=setting))
+    staged = files_of(user_data.render(shared, "server", None, servers_have))
+    assert json.loads(staged[f"{STAGE}/bootstrap.json"]["content"])["engine"] == package
+    # An earlier release rejects a spec with a key that it does not know.
+    assert ("packages" in staged[f"{STAGE}/node.yaml"]["content"]) == (setting is not None)
+
+
+def test_the_largest_usual_user_data_fits_hetzner_and_compressed_also_ec2() -> None:
+    closed = Ports(cluster="closed")
+    shared = replace(cluster(Agent(sha256="0" * 64), security=None), ports=closed)
+    keys = spec_cluster_secrets.dump(spec_cluster_secrets.new(PKI, NOW))
+    document = user_data.render(shared, "server", keys).encode()
+    assert len(document) < 31 * 1024  # of 32, so that the user can add something
+    assert len(gzip.compress(document)) < 15 * 1024  # of 16
 
 
 def test_more_than_a_provider_takes_is_refused() -> None:
@@ -150,7 +194,7 @@ def test_user_data_carries_the_secrets_of_its_role_for_root_alone(
         "spec": f"{STAGE}/node.yaml",
         "secrets": f"{STAGE}/secrets.json",
         "script": str(paths.CLOUD_INIT_SCRIPT),
-        "engine": "docker.io",
+        "engine": "docker-ce",
     }
     entry = staged.pop(f"{STAGE}/secrets.json")
     assert entry["permissions"] == "0600"
