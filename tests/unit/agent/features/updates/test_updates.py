@@ -247,13 +247,14 @@ VERSIONS = {
         ),
     ],
 )
+@pytest.mark.parametrize("packages", ["engine", "security"])  # Docker marks no fix as one
 def test_an_engine_gets_no_major_version_that_nobody_named(
-    engine: str, due: tuple[str, ...], held: tuple[str, ...]
+    packages: str, engine: str, due: tuple[str, ...], held: tuple[str, ...]
 ) -> None:
     world = updated_cluster()
     worker = world.machines["worker21"]
     worker.spec = make_spec(
-        "worker", updates=f"{{window: never, packages: engine, engine: {engine}}}"
+        "worker", updates=f"{{window: never, packages: {packages}, engine: {engine}}}"
     )
     worker.updater.available = [DOCKERS, CONTAINERD]
     worker.updater.versions = dict(VERSIONS)
