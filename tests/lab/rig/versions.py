@@ -145,17 +145,26 @@ def install_engine(dockerd: Path, root: Path) -> None:
         for directory in ("usr/sbin", "usr/bin"):
             (root / directory / name).unlink(missing_ok=True)
         shutil.copy(program, root / "usr/bin" / name)
-        _take_out_of_packages(name, root)
+        _replace_in_packages(name, root)
     (root / "usr/lib/systemd/system/docker.service").write_text(_UNIT, encoding="utf-8")
+    init_script = root / "etc/init.d/docker"  # a purge runs it, and fails if it finds no dockerd
+    init_text = init_script.read_text("utf-8").replace("DOCKERD=/usr/sbin/", "DOCKERD=/usr/bin/")
+    init_script.write_text(init_text, encoding="utf-8")
     config = root / "etc/containerd/config.toml"
     config.parent.mkdir(exist_ok=True)
     config.write_text('disabled_plugins = ["cri"]\n', encoding="utf-8")
 
 
-def _take_out_of_packages(program: str, root: Path) -> None:
-    """Have dpkg forget Debian's program of this name, or `diagnose` reports it as missing."""
+def _replace_in_packages(program: str, root: Path) -> None:
+    """Have dpkg take this program for Debian's of the same name.
+
+    A purge then removes it, and `diagnose` does not report Debian's as missing.
+    """
     line = re.compile(rf"(?m)^.*usr/s?bin/{re.escape(program)}\n")
     for package in ("docker.io", "docker-cli", "containerd", "runc"):
         for file in (root / "var/lib/dpkg/info").glob(f"{package}.*"):
             if file.suffix in (".list", ".md5sums"):
-                file.write_text(line.sub("", file.read_text("utf-8")), encoding="utf-8")
+                text, count = line.subn("", file.read_text("utf-8"))
+                if count and file.suffix == ".list":
+                    text += f"/usr/bin/{program}\n"
+                file.write_text(text, encoding="utf-8")
