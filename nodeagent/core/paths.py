@@ -170,6 +170,7 @@ RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see agent/features/cluster_backups/schedule.py
 BACKUP_STATE = STATE / "backup-state.json"  # see agent/features/cluster_backups/schedule.py
 BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
+DISCARDED_COPIES = STATE / "discarded-copies"  # see agent/steps/manager_copy.py
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 

@@ -248,7 +248,8 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
 
 MAX_LINE_LENGTH = 200  # characters, of evidence that quotes a step or a log
 MAX_STUCK_S = 120.0  # how long the agent may wait for the same thing
-STEPS_WITHOUT_CHECK = ("labels", "restart", "updates")  # no other check reports their notices
+# No other check reports their notices.
+STEPS_WITHOUT_CHECK = ("swarm", "labels", "restart", "updates")
 
 
 def _check_paused(facts: Facts) -> Iterator[Finding]:

@@ -15,7 +15,7 @@ from functools import partial
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import volumes
+from nodeagent.laptop import new_managers, volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.lost_node import LostNode, confirm_down
 from nodeagent.laptop.machines.machine_list import Target
@@ -132,7 +132,10 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
     states = node_state.answered(node_state.read_states(cluster, others))
     written = pusher.read_cluster_yaml(states)
     pusher.check(pusher.plan_servers(states, written, written))
-    return pusher.running_servers(states)[0]
+    servers = pusher.running_servers(states)
+    if new.role == "server":
+        new_managers.check_replacement(cluster, servers, new.name)
+    return servers[0]
 
 
 def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:

@@ -255,6 +255,24 @@ class SwarmFiles:
     has_autolock: bool = False
 
 
+#: `unreadable`: the file was changed after the Engine had written it. `incomplete`: the Engine has
+#: written it without the Swarm's objects. `unknown`: it could not be checked.
+SnapshotCondition = Literal["intact", "unreadable", "incomplete", "unknown"]
+
+
+@frozen_dataclass
+class SwarmSnapshot:
+    """A manager's newest Raft snapshot, from which it starts and which it sends to new managers."""
+
+    name: str  # differs for each file that is written
+    size_bytes: int
+    condition: SnapshotCondition
+
+    @property
+    def is_damaged(self) -> bool:
+        return self.condition in ("unreadable", "incomplete")
+
+
 # -- Consul
 
 

@@ -60,6 +60,7 @@ class ClusterView:
     managers: Voters = field(default_factory=dict)
     local_data: Sequence[LocalData] = ()
     servers: int = 0  # how many the spec asks for; 0: as many as there are
+    damaged: Sequence[str] = ()  # the managers that answer, with a damaged copy of the state
 
     @classmethod
     def of(
@@ -77,6 +78,7 @@ class ClusterView:
             managers=reachable_managers(nodes),
             local_data=local_data,
             servers=servers,
+            damaged=[node.name for node in nodes if node.has_damaged_copy and node.is_reachable],
         )
 
 
@@ -89,12 +91,13 @@ class Objection:
     local_data: tuple[LocalData, ...] = ()
     # The same services' anonymous volumes on other nodes, which the advice must not lose.
     elsewhere: tuple[LocalData, ...] = ()
+    quorum_fix: str = "boot another server, or start one that is down"
 
     @property
     def fix(self) -> str:
         """How to resolve the objection, in one line."""
         if not self.local_data:
-            return "boot another server, or start one that is down"
+            return self.quorum_fix
         return "; ".join(" ".join(map(str.strip, _advice(each))) for each in self._by_service)
 
     @property
@@ -167,7 +170,14 @@ def objection(
 
     `is_forced` means that the owner accepts leaving data behind. It never overrides a quorum.
     """
-    for kind, voters in _quorums_of(view, node, disruption).items():
+    quorums = _quorums_of(view, node, disruption)
+    if view.damaged and "Swarm manager" in quorums:
+        # An election could choose such a manager, and its own Engine would not start again.
+        names = " and ".join(sorted(view.damaged))
+        problem = f"the copy of the Swarm's state on {names} is damaged, so no manager may stop"
+        fix = "wait until it is replaced, or see `nodeagent status` there"
+        return Objection("quorum-at-risk", problem, quorum_fix=fix)
+    for kind, voters in quorums.items():
         if disruption in _ENDS_VOTES:
             problem = _problem_without(node, kind, voters, view.servers)
         else:

@@ -450,9 +450,10 @@ class DemoteThisNode:
     node_id: str
     node: str  # its name, for the message
     has_tasks: bool = False  # that have to keep running
+    reason: str = "others are the managers now"
 
     def __str__(self) -> str:
-        return f"demote {self.node}: others are the managers now"
+        return f"demote {self.node}: {self.reason}"
 
     def apply(self, host: Host) -> None:
         if self.has_tasks:

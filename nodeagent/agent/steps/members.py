@@ -61,7 +61,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import swarm_nodes
+from nodeagent.shared import state_transfer, swarm_nodes
 from nodeagent.shared.backups.restore_advice import directory_name
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.records import swarm_records
@@ -346,6 +346,8 @@ def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     ready_nodes = [node for node in state.swarm if node.state == swarm_nodes.READY]
     ready_managers = swarm_nodes.managers(ready_nodes)
     if not all(manager.is_reachable for manager in ready_managers):
+        return
+    if state_transfer.obstacle(KvKeys(spec.key_prefix), state.entries, state.alive):
         return
     ready_workers = [node for node in ready_nodes if node.role == "worker"]
     for worker in ready_workers:

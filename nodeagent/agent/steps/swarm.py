@@ -37,7 +37,13 @@ from nodeagent.agent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps import saved_labels, surviving_worker, swarm_mode, swarm_state
+from nodeagent.agent.steps import (
+    manager_copy,
+    saved_labels,
+    surviving_worker,
+    swarm_mode,
+    swarm_state,
+)
 from nodeagent.agent.steps.engine_state import mark_restart_pending
 from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.core import json_records, paths, port_numbers
@@ -49,7 +55,7 @@ from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
-from nodeagent.shared.records.recovery_records import RecoveryTask, laptop_command
+from nodeagent.shared.records.recovery_records import REJOIN_COMMAND, RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
 
@@ -58,8 +64,6 @@ _LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never 
 _HINT_IF_REMOVED = (
     "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
 )
-# Unlike `docker swarm leave --force`, it keeps a copy, and refuses on the last manager.
-_REJOIN = "nodeagent recover --yes --rejoin"
 _RESTART_ENGINE = "systemctl restart docker.service"
 
 _DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
@@ -212,6 +216,10 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
         return certificates
     if state.has_new_address and is_member and swarm.state != "locked":
         return _rejoin_at_new_address(spec, state, swarm)
+    if spec.is_server and is_member and record is not None and record.phase == "published":
+        copy = manager_copy.diff(spec, state.copy, swarm, state.entries)
+        if copy is not None:
+            return copy
     unusable = _handle_unusable_engine(spec, state, swarm)
     if unusable is not None:
         return unusable
@@ -245,7 +253,7 @@ def _fix_for_failed_start(spec: NodeSpec) -> str:
         )
     if spec.servers == 1:
         return f"{_RESTART_ENGINE}; if that changes nothing, restore a backup onto a new machine"
-    return f"{_RESTART_ENGINE}; if that changes nothing: {_REJOIN}"
+    return f"{_RESTART_ENGINE}; if that changes nothing: {REJOIN_COMMAND}"
 
 
 # -- Before publication
@@ -371,7 +379,7 @@ def _plan_membership(
     if clean_up is not None:
         return clean_up
     role = "manager" if swarm.is_manager else "worker"
-    return done(f"{role} in Swarm {record.swarm_id}")
+    return done(f"{role} in Swarm {record.swarm_id}", notice=manager_copy.notice(state.copy))
 
 
 def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
@@ -627,7 +635,7 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     return block(
         f"this manager's certificate has expired, and {paths.RENEWAL_UNIT} could not renew it: "
         f"{swarm.error}",
-        fix=f"if the other managers have a quorum: {_REJOIN}; "
+        fix=f"if the other managers have a quorum: {REJOIN_COMMAND}; "
         f"otherwise, on your computer: {laptop_command(spec.cluster)}",
         effect="restarts-engine",
     )

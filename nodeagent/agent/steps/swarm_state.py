@@ -12,7 +12,7 @@ from dataclasses import field, replace
 from ipaddress import IPv4Network
 
 from nodeagent.agent.converge import swarm_copies
-from nodeagent.agent.steps import mtu, saved_labels
+from nodeagent.agent.steps import manager_copy, mtu, saved_labels
 from nodeagent.agent.steps.surviving_worker import (
     LostManagers,
     observe_after_restore,
@@ -77,6 +77,7 @@ class NativeState:
     former_entries: tuple[SwarmNode, ...] = ()  # its entries from before it joined again
     machine_id: str = ""  # its node id in Consul
     # Only on a server:
+    copy: manager_copy.CopyState = manager_copy.CopyState()
     was_renewal_started: bool = False  # of an expired certificate
     is_renewing: bool = False
     has_set_aside_swarm: bool = False  # it is in no Swarm, and `recover` has saved its state
@@ -131,6 +132,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     )
     if engine is None or swarm is None:
         return state
+    state = replace(state, copy=manager_copy.observe(spec, host, engine, state.entries))
     if state.was_renewal_started:
         state = replace(state, is_renewing=host.systemd.unit(paths.RENEWAL_UNIT).is_active)
     if spec.is_server and (swarm.error or swarm.state == "pending"):

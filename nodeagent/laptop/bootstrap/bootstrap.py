@@ -19,7 +19,7 @@ from functools import partial
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption, heartbeat, restic_credentials
+from nodeagent.laptop import encryption, heartbeat, new_managers, restic_credentials
 from nodeagent.laptop.bootstrap import containers, own_containers, preflight, start_over
 from nodeagent.laptop.bootstrap.exposure import check_exposure
 from nodeagent.laptop.bootstrap.machine_facts import (
@@ -306,6 +306,8 @@ class Bootstrap:
         cluster: Cluster
         source = DEFAULT_SOURCE
         if server is not None:
+            if servers_among(targets):
+                new_managers.check(self.listed_cluster(), running)
             staged = self.node_files.from_server(as_listed(server, facts), targets)
             node_yaml = staged[targets[0].role][0].text
             source = engine_source(staged[targets[0].role])

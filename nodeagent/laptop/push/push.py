@@ -18,7 +18,7 @@ from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, own_lin
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.core.quantities import version_numbers
-from nodeagent.laptop import disruption, encryption, heartbeat, restic_credentials
+from nodeagent.laptop import disruption, encryption, heartbeat, new_managers, restic_credentials
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory import records, renewal
@@ -223,6 +223,9 @@ class Pusher:
         serial.refuse_outdated_copy(self.cluster, rollout.plans)
         refuse_harmful_changes(rollout.plans, directory, is_forced=is_forced)
         check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        if any(plan.new.is_server and not plan.old.is_server for plan in rollout.changing):
+            undo = [f"First make the new servers workers again in {directory.machines_file}."]
+            new_managers.check(self.cluster, self.running_servers(rollout.states), undo)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
         disruption.check(self.cluster, planned, is_forced=is_forced)
 

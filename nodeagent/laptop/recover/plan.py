@@ -193,10 +193,11 @@ class Situation:
 
     @property
     def swarm_source(self) -> Target | None:
-        """The server that the Swarm continues from; None if none has its log."""
+        """The server that the Swarm continues from; None if none has an intact log."""
         members = [server for server in self.servers if server in self._node_ids]
+        intact = [server for server in members if not self.swarm(server).is_damaged]
         return self.swarm_leader or with_newest_log(
-            {each: self.swarm(each).log_end for each in members}
+            {each: self.swarm(each).log_end for each in intact}
         )
 
     @cached_property
@@ -402,6 +403,8 @@ class Situation:
             yield "Consul does not run"
         if swarm is not None:
             yield _describe_log("the Swarm", swarm.log_end, has_leader=swarm.has_leader)
+        if swarm is not None and swarm.is_damaged:
+            yield "its copy of the Swarm's state is damaged"
 
     def describe_plan(self, pins: Sequence[str]) -> Iterator[str]:
         """Yield a sentence for each planned action. `pins` are the lines of a `PinPlan`."""

@@ -16,13 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.model import CommandWord, Pin, SwarmFiles, SwarmObjects
+from nodeagent.machine.model import CommandWord, Pin, SwarmFiles, SwarmObjects, SwarmSnapshot
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
+from nodeagent.machine.swarm.raft_snapshots import SnapshotChecker
 
 PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 TIMEOUT_S = 10
@@ -81,6 +82,7 @@ class Dockerd:
         self._version_if_running = version_if_running
         self._candidates = candidates
         self._facts: _ProgramFacts | None = None
+        self._snapshots = SnapshotChecker()
 
     def _find_program(self) -> _Program | None:
         """Return the first candidate that exists."""
@@ -155,6 +157,11 @@ class Dockerd:
         encoded_names = re.findall(rb'"name":"([^"]*)","networkType":"', contents)
         names = {name.decode("utf-8", "replace") for name in encoded_names}
         return tuple(sorted(names))
+
+    def swarm_snapshot(
+        self, directory: Path, unlock_key: Callable[[], Secret] | None = None
+    ) -> SwarmSnapshot | None:
+        return self._snapshots.check(directory, unlock_key)
 
     # raft_wal imports `cryptography`, which an idle agent does not load.
 

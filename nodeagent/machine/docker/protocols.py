@@ -10,7 +10,7 @@ leader.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from threading import Event
 from typing import Any, Protocol
@@ -30,6 +30,7 @@ from nodeagent.machine.model import (
     Pin,
     SwarmFiles,
     SwarmObjects,
+    SwarmSnapshot,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -62,6 +63,11 @@ class EngineProgram(Protocol):
 
     def swarm_files(self, directory: Path) -> SwarmFiles:
         """Describe `<data-root>/swarm` of an Engine that is in a native Swarm."""
+
+    def swarm_snapshot(
+        self, directory: Path, unlock_key: Callable[[], Secret] | None = None
+    ) -> SwarmSnapshot | None:
+        """Check a manager's newest snapshot; None if it has none. Autolock needs `unlock_key`."""
 
     def swarm_objects(self, directory: Path) -> SwarmObjects:
         """List the Swarm from a manager's log, which needs no leader; it fails with autolock."""

@@ -14,6 +14,9 @@ from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.services import Platform, Resources, TaskTemplate
 
+# A manager sets it to its own id: see agent/steps/manager_copy.py.
+DAMAGED_COPY_LABEL = "nodeagent.damaged-copy"
+
 
 class Plugin(JsonView):
     kind = text("Type")  # Log | Network | Volume
@@ -87,6 +90,11 @@ class SwarmNode:
     def reference(self) -> str:
         """The word for it in a `docker node` command, which refuses an ambiguous name."""
         return self.id if self.has_namesake else self.hostname
+
+    @property
+    def has_damaged_copy(self) -> bool:
+        """Whether it is a manager that has found its copy of the Swarm's state damaged."""
+        return self.role == "manager" and self.labels.get(DAMAGED_COPY_LABEL) == self.id
 
     @property
     def is_available(self) -> bool:

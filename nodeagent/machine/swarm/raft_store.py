@@ -24,7 +24,8 @@ _KINDS = {
     "volume": (10, 11),
 }
 _SNAPSHOT_FIELDS = {in_action: in_snapshot for in_snapshot, in_action in _KINDS.values()}
-_REMOVE = 3  # `StoreActionKind`; the others create and update
+_NUMEROUS_KINDS = ("node", "service", "task", "secret", "config")
+_CREATE, _REMOVE = 1, 3  # `StoreActionKind`; the other one updates
 _MANAGER, _ACCEPTED, _ISSUED = 1, 1, 3  # `NodeRole`, `NodeSpec.Membership`, `IssuanceStatus.State`
 _COMPLETE = 576  # `TaskState`
 _PAUSED = 1  # `NodeSpec.Availability`
@@ -69,6 +70,27 @@ class SwarmStore:
                 self.objects.pop(key, None)
             else:
                 self.objects[key] = content
+
+    def as_log(self, request_bytes: int) -> tuple[SwarmStore, list[bytes]]:
+        """Return a small store, and the requests of about this size that `apply` completes it with.
+
+        The store keeps the kinds that are few, and that other objects or a manager's start need.
+        """
+        action_fields = dict(_KINDS[kind] for kind in _NUMEROUS_KINDS)
+        kept = {}
+        batches: list[list[bytes]] = []
+        batch_bytes = 0
+        for key, content in self.objects.items():
+            if key[0] not in action_fields:
+                kept[key] = content
+                continue
+            if batch_bytes + len(content) > request_bytes or not batches:
+                batches.append([])
+                batch_bytes = 0
+            action = protobuf.message((1, _CREATE), (action_fields[key[0]], content))
+            batches[-1].append(protobuf.message((2, action)))
+            batch_bytes += len(content)
+        return replace(self, objects=kept), [b"".join(batch) for batch in batches]
 
     def of_kind(self, kind: str) -> list[bytes]:
         return [content for key, content in self.objects.items() if key[0] == _KINDS[kind][0]]

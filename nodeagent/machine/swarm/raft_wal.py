@@ -14,6 +14,7 @@ simply copied. All functions raise OSError and ValueError.
 from __future__ import annotations
 
 import base64
+import contextlib
 import datetime
 import functools
 import re
@@ -33,16 +34,15 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.model import LogEnd, Pin, SwarmFiles
+from nodeagent.machine.model import LogEnd, Pin, SnapshotCondition, SwarmFiles
 from nodeagent.machine.pki.certificate import BACKDATE_S
 from nodeagent.machine.pki.seeds import CURVE
 from nodeagent.machine.swarm import protobuf
+from nodeagent.machine.swarm.raft_snapshots import KEY, MAX_UNSPLIT_BYTES, SNAPSHOTS, newest_file
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.volumes.directories import exchange
 
 _WAL = Path("raft/wal-v3-encrypted")
-_SNAPSHOTS = Path("raft/snap-v3-encrypted")
-_KEY = Path("certificates/swarm-node.key")  # its PEM headers contain the WAL's keys
 _CERTIFICATE = Path("certificates/swarm-node.crt")
 _AUTHORITY = Path("certificates/swarm-root-ca.crt")
 _MANAGERS = Path("state.json")  # the managers that the Engine knows
@@ -51,6 +51,7 @@ _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's
 _PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
 _LENGTH_BITS = 56  # of a frame's first eight bytes; the higher bits count its padding
 _MAX_RECORD_BYTES = 1 << 27  # swarmkit's transactions have 1.5 MB at most
+_REQUEST_BYTES = 1_000_000  # of the transactions that are written here
 _CERTIFICATE_LIFETIME = datetime.timedelta(days=90)  # swarmkit's default; the Engine renews it
 _NODE_ID_CHARACTERS = 25
 
@@ -60,7 +61,7 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
 
     It can fail while the manager is writing a new snapshot or an entry.
     """
-    keys = _wal_keys((directory / _KEY).read_text("ascii"), unlock_key)
+    keys = _wal_keys((directory / KEY).read_text("ascii"), unlock_key)
     store = _newest_snapshot(directory, keys)
     entries: list[bytes] = []
     for entry in _read_wal_entries(directory, store.index):
@@ -79,6 +80,41 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
         store.index = protobuf.int_field(entries[-1], 3)
         store.term = protobuf.int_field(entries[-1], 2)
     return store
+
+
+class SnapshotReader:
+    """The part of `raft_snapshots.SnapshotChecker` that runs in a helper process."""
+
+    def condition(
+        self, directory: Path, file: Path, unlock_key: str, *, is_written: bool
+    ) -> SnapshotCondition:
+        """Judge a snapshot; `is_written` means that the Engine cannot still be writing it."""
+        try:
+            stored = file.read_bytes()
+            # After the snapshot: during a rotation, its key is stored before it is.
+            keys = _wal_keys((directory / KEY).read_text("ascii"), unlock_key)
+        except (OSError, ValueError):
+            return "unknown"
+        if not keys or newest_file(directory) != file:  # a demotion, or a rotation, has ended
+            return "unknown"
+        snapshot = b""
+        with contextlib.suppress(ValueError):
+            snapshot = protobuf.bytes_field(stored, 2)
+        if not snapshot:
+            return "unreadable" if is_written else "unknown"
+        try:
+            record = protobuf.bytes_field(snapshot, 1)
+            if protobuf.int_field(record, 1) > _SECRETBOX:
+                return "unknown"
+            content = _decrypt(record, keys)
+        except ValueError:
+            return "unreadable"
+        with contextlib.suppress(ValueError):
+            if protobuf.int_field(content, 1):  # `Snapshot.Version`, of a newer Engine
+                return "unknown"
+            if protobuf.bytes_field(content, 3, 5):  # `StoreSnapshot.Clusters`
+                return "intact"
+        return "incomplete"
 
 
 def _wal_keys(key_file: str, unlock_key: str) -> list[bytes]:
@@ -106,10 +142,10 @@ def _decrypt(record: bytes, keys: Sequence[bytes]) -> bytes:
 
 
 def _newest_snapshot(directory: Path, keys: Sequence[bytes]) -> SwarmStore:
-    files = sorted((directory / _SNAPSHOTS).glob("*.snap"))  # TERM-INDEX.snap
-    if not files:
+    file = newest_file(directory)
+    if file is None:
         return SwarmStore()
-    snapshot = protobuf.bytes_field(files[-1].read_bytes(), 2)
+    snapshot = protobuf.bytes_field(file.read_bytes(), 2)
     content = _decrypt(protobuf.bytes_field(snapshot, 1), keys)
     index, term = protobuf.int_field(snapshot, 2, 2), protobuf.int_field(snapshot, 2, 3)
     return SwarmStore.parse(index, term, protobuf.bytes_field(content, 3))
@@ -156,7 +192,7 @@ def write(directory: Path, store: SwarmStore, endpoint: str) -> None:
         **_log_files(store, node_id, endpoint, wal_key),
         _AUTHORITY: store.authority[0],
         _CERTIFICATE: _manager_certificate(store, node_id, key.public_key(), valid_from),
-        _KEY: b"%s\nkek-version: 0\nraft-dek: %s\n\n%s" % (first_line, header, rest),
+        KEY: b"%s\nkek-version: 0\nraft-dek: %s\n\n%s" % (first_line, header, rest),
     }
     for name in ("certificates", "raft"):
         if (directory / name).exists():
@@ -171,9 +207,8 @@ def describe(directory: Path) -> SwarmFiles:
     certificate = _read_certificate(directory)
     names = {name.oid: str(name.value) for name in certificate.subject}
     log_end = None
-    snapshots = sorted((directory / _SNAPSHOTS).glob("*.snap"))
-    if snapshots:
-        log_end = LogEnd(*(int(number, 16) for number in snapshots[-1].stem.split("-")))
+    if snapshot := newest_file(directory):
+        log_end = LogEnd(*(int(number, 16) for number in snapshot.stem.split("-")))
     snapshot_index = log_end.index if log_end else 0
     for entry in _read_wal_entries(directory, snapshot_index):
         if protobuf.int_field(entry, 3) > snapshot_index:
@@ -183,13 +218,13 @@ def describe(directory: Path) -> SwarmFiles:
         node_id=names.get(NameOID.COMMON_NAME, ""),
         expires_at=certificate.not_valid_after_utc.timestamp(),
         log_end=log_end,
-        has_autolock=b"ENCRYPTED" in (directory / _KEY).read_bytes(),
+        has_autolock=b"ENCRYPTED" in (directory / KEY).read_bytes(),
     )
 
 
 def rewrite(directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
     """Replace a stopped manager's log, atomically, by one in which it is alone at `endpoint`."""
-    wal_key = _wal_keys((directory / _KEY).read_text("ascii"), "")[0]
+    wal_key = _wal_keys((directory / KEY).read_text("ascii"), "")[0]
     store = functools.reduce(SwarmStore.with_pin, pins, read(directory, ""))
     files = _log_files(store, describe(directory).node_id, endpoint, wal_key)
     staged = directory / "nodeagent-new"
@@ -226,14 +261,21 @@ def _write_files(directory: Path, files: Mapping[Path, bytes]) -> None:
 
 
 def _log_files(store: SwarmStore, node_id: str, endpoint: str, key: bytes) -> dict[Path, bytes]:
-    """Return the snapshot and the WAL of a Raft whose only member is this node."""
+    """Return the snapshot and the WAL of a Raft whose only member is this node.
+
+    Some Engines cannot send a large snapshot to another manager, so most of a large state is
+    written as entries of the WAL, which are sent one by one.
+    """
+    requests: list[bytes] = []
+    if len(store.dump()) > MAX_UNSPLIT_BYTES // 2:
+        store, requests = store.as_log(_REQUEST_BYTES)
     raft_id = secrets.randbits(62) + 1
     member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, endpoint.encode()))
     voters = protobuf.message((1, raft_id))
     snapshot_name = f"{store.term:016x}-{store.index:016x}.snap"
     return {
-        _SNAPSHOTS / snapshot_name: _encode_snapshot(store, member, voters, key),
-        _WAL / f"{0:016x}-{0:016x}.wal": _encode_wal(store, member, voters, key),
+        SNAPSHOTS / snapshot_name: _encode_snapshot(store, member, voters, key),
+        _WAL / f"{0:016x}-{0:016x}.wal": _encode_wal(store, requests, member, voters, key),
     }
 
 
@@ -249,20 +291,25 @@ def _encrypt(data: bytes, key: bytes) -> bytes:
     return protobuf.message((1, _SECRETBOX), (2, box.ciphertext), (3, box.nonce))
 
 
-def _encode_wal(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
-    """Return a WAL that refers to the snapshot, and has an empty entry after it.
+def _encode_wal(
+    store: SwarmStore, requests: Sequence[bytes], member: bytes, voters: bytes, key: bytes
+) -> bytes:
+    """Return a WAL that refers to the snapshot, and has the requests and an empty entry after it.
 
     Without that entry the manager would wait 10 to 20 s before it elects itself
     (`campaignWhenAble`).
     """
-    entry = protobuf.message((1, 0), (2, store.term), (3, store.index + 1), (4, _encrypt(b"", key)))
+    entries = [
+        protobuf.message((1, 0), (2, store.term), (3, index), (4, _encrypt(request, key)))
+        for index, request in enumerate((*requests, b""), store.index + 1)
+    ]
     records = (
         (_CRC, b""),
         (_METADATA, member),
         (_SNAPSHOT, protobuf.message((1, 0), (2, 0))),
         (_SNAPSHOT, protobuf.message((1, store.index), (2, store.term), (3, voters))),
-        (_ENTRY, entry),
-        (_STATE, protobuf.message((1, store.term), (2, 0), (3, store.index + 1))),
+        *((_ENTRY, entry) for entry in entries),
+        (_STATE, protobuf.message((1, store.term), (2, 0), (3, store.index + len(entries)))),
     )
     log = b""
     crc = 0

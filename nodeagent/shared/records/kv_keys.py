@@ -283,6 +283,10 @@ class KvKeys:
         """The Swarm node id that a server writes in order to be promoted to manager."""
         return f"{self.prefix}swarm/engines/{node}"
 
+    def unsendable_state(self, node: str) -> str:
+        """This server's Engine version, while it cannot send the state: see state_transfer.py."""
+        return f"{self.prefix}swarm/unsendable/{node}"
+
     def node_prefix(self, node: str) -> str:
         """The prefix of the keys that only this node and the servers may write."""
         return f"{self.prefix}nodes/{node}/"

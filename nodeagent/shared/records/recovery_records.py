@@ -37,6 +37,8 @@ MIN_SELF_CORRECTING_SERVERS = 3
 # check to a lost leader, it also holds requests about itself (consul agent/local/state.go,
 # `SyncChanges`). With Consul 1.8.7, such requests timed out for about a minute after the loss.
 ANSWER_TIMEOUT_S = 120.0
+# Unlike `docker swarm leave --force`, it keeps a copy, and refuses on the last manager.
+REJOIN_COMMAND = "nodeagent recover --yes --rejoin"
 
 
 # The rule of `with_newest_log`, for an operator who recovers on the servers: without a quorum, a
@@ -136,6 +138,7 @@ class EngineSurvey:
     is_expired: bool = False  # its certificate, by this machine's clock
     address: str = ""  # that it advertises
     managers: tuple[str, ...] = ()  # the addresses of the managers that it knows
+    is_damaged: bool = False  # its snapshot, so that the Swarm cannot continue from it
     # Only on a manager with a leader:
     entries: tuple[SwarmEntry, ...] = ()
     gossip_peers: tuple[str, ...] | None = None  # their addresses; None: not known

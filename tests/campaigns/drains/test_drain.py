@@ -82,8 +82,17 @@ def test_a_plain_drain_loses_requests(six: Serving) -> None:
     assert any(line.startswith("one") for line in answers.failed)
 
 
+def test_a_reboot_of_the_leader_loses_no_request(six: Serving) -> None:
+    leader = six.leader()
+    six.bring_tasks_to(leader)
+    node_id = cluster.swarm(leader)["NodeID"]
+    leader.sh("systemctl daemon-reload")  # as many packages do; it reads transient units again, too
+    with no_request_lost(six):
+        leader.reboot(timeout_s=150)
+    assert cluster.swarm(leader)["NodeID"] == node_id
+
+
 def test_no_request_is_lost_when_a_worker_is_shut_down(six: Serving) -> None:
-    """The journey `loss` reboots the leader."""
     worker = six.site["worker-d2"]
     with no_request_lost(six):
         six.bring_tasks_to(worker)

@@ -1,4 +1,4 @@
-"""A server is drained and the leader is rebooted, and a client on the worker loses no request."""
+"""A server is drained, and a client on the worker loses no request."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers import traffic
 from tests.lab.rig.host import Waiting, wait_until
@@ -52,13 +51,3 @@ def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(
     server.sh("docker service rollback --detach one")
     wait_until(is_rolled_back, 110, "the version before the owner's update to run")
     serving.settle()
-
-
-def test_a_reboot_of_the_leader_loses_no_request(serving: Serving) -> None:
-    leader = serving.leader()
-    serving.bring_tasks_to(leader)
-    node_id = cluster.swarm(leader)["NodeID"]
-    leader.sh("systemctl daemon-reload")  # as many packages do; it reads transient units again, too
-    with no_request_lost(serving):
-        leader.reboot(timeout_s=150)
-    assert cluster.swarm(leader)["NodeID"] == node_id

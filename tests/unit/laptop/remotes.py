@@ -22,7 +22,7 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
-from nodeagent.laptop.ssh import installer, probe, readiness
+from nodeagent.laptop.ssh import consul, installer, probe, readiness
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -166,6 +166,8 @@ class FakeShell:
             return RemoteResult(0, "", "")
         if command == containers.SELF_TEST_SCRIPT:
             return remote.self_test
+        if stdin.decode() == consul.SCRIPT:  # no key exists
+            return RemoteResult(0, json.dumps({"status": 200, "body": '{"Results": null}'}), "")
         assert command == readiness.STATUS_SCRIPT
         waits = remote.waits_for
         message = waits.pop(0) if waits else "ready"

@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import json_records
-from nodeagent.core.errors import Exit
+from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.laptop import disruption
 from nodeagent.laptop.bootstrap.next_steps import print_next_steps
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import installer
-from nodeagent.machine.model import Op
+from nodeagent.machine.model import Entry, Op
+from nodeagent.shared.disruption import Disruption
 from nodeagent.shared.records.volume_records import Location, LocationHistory
 from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import Killed, Laptop
@@ -254,3 +257,51 @@ def test_a_node_that_only_the_swarm_has_is_removed_once_it_is_down(laptop: Lapto
 def test_a_new_cluster_is_used_without_a_docker_context(capsys: pytest.CaptureFixture[str]) -> None:
     print_next_steps(Laptop().directory, print)
     assert capsys.readouterr().out.endswith(" nodeagent deploy demo STACK_FILE\n")
+
+
+@pytest.mark.parametrize(
+    "command", ["add birch birch --replace", "add fir fir --role server", "push"]
+)
+def test_no_server_is_added_while_an_engine_cannot_send_the_state(
+    laptop: Laptop, command: str
+) -> None:
+    new = laptop["elm"]
+    if command == "push":
+        laptop.edit("machines.txt", "worker", "server")
+    elif "birch" in command:
+        new = rebuild(laptop, "birch")
+    else:
+        new = laptop.shell.rebuilt["fir"] = Node(
+            "fir", "10.0.0.9", is_installed=False, is_member=False
+        )
+    before = new.spec, new.has_other_host_key, laptop.read("cluster.yaml")
+    laptop.model.consul.kv[KEYS.unsendable_state("cedar")] = Entry("29.1.3", 1)
+    said = typed(command, Exit.BLOCKED)
+    assert "Docker 29.1.3 on cedar cannot send" in said
+    assert "set engine.packages to docker" in said
+    assert (new.spec, new.has_other_host_key, laptop.read("cluster.yaml")) == before
+    laptop.model.consul.kv[KEYS.unsendable_state("gone")] = laptop.model.consul.kv.pop(
+        KEYS.unsendable_state("cedar")
+    )
+    typed(command)
+    assert new.settings["role"] == "server"
+
+
+def test_the_advice_for_a_lost_server_lets_the_engines_restart_for_their_upgrade(
+    laptop: Laptop,
+) -> None:
+    new = rebuild(laptop, "birch")
+    key = KEYS.unsendable_state("cedar")
+    laptop.model.consul.kv[key] = Entry("29.1.3", 1)
+    said = typed("add birch birch --replace", Exit.BLOCKED)
+    restarts: list[tuple[Target, Disruption]] = [
+        (laptop.pusher.cluster.machine("cedar"), "restart-engine")
+    ]
+    with pytest.raises(RefusedError, match="quorum"):
+        disruption.check(laptop.pusher.cluster, restarts, is_forced=False)
+    assert "  nodeagent remove demo birch --destroyed\n" in said
+    typed("remove birch --destroyed")
+    disruption.check(laptop.pusher.cluster, restarts, is_forced=False)
+    del laptop.model.consul.kv[key]
+    typed("add birch birch --replace --role server")
+    assert new.settings["role"] == "server"

@@ -24,6 +24,7 @@ from nodeagent.machine.model import (
     SwarmFiles,
     SwarmInfo,
     SwarmObjects,
+    SwarmSnapshot,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -56,6 +57,7 @@ class FakeProgram:
         self.refused_options: dict[str, str] = {}  # a piece of daemon.json: the error about it
         self.stored_networks: tuple[str, ...] = ("bridge", "host", "none")
         self.logged_objects = SwarmObjects()  # that need a pin
+        self.snapshot: SwarmSnapshot | None = None
         self.logged_pins: tuple[Pin, ...] = ()
         self.asked = 0  # how often it had to judge a file of options
 
@@ -87,6 +89,11 @@ class FakeProgram:
             log_end=None if log is None else LogEnd(2, len(log)),
         )
 
+    def swarm_snapshot(self, directory: Path, unlock_key: object = None) -> SwarmSnapshot | None:
+        if not self.machine.files.exists(SWARM_LOG):  # it is removed with the log
+            self.snapshot = None
+        return self.snapshot
+
     def swarm_objects(self, directory: Path) -> SwarmObjects:
         assert self.swarm_files(directory).log_end is not None
         return self.logged_objects
@@ -94,6 +101,7 @@ class FakeProgram:
     def rewrite_swarm_log(self, directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
         assert not self.machine.engine_is_up
         self.logged_pins += tuple(pins)
+        self.snapshot = None  # what is left is small
         if pins:
             self.logged_objects = SwarmObjects()
         self.machine.engine.become_only_manager()
@@ -286,6 +294,7 @@ class FakeEngine:
             files.write(SWARM_LOG, "", 0o600)
         else:
             files.remove_tree(_RAFT)
+            self.machine.program.snapshot = None
 
     def read_membership(self) -> None:
         """Continue, as a start does, as the Swarm node that the disk says.

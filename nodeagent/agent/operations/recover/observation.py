@@ -23,6 +23,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.consul import responses
 from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm import raft_snapshots
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -57,7 +58,10 @@ class RecoveryState:
     copies: tuple[str, ...] = ()  # names of what this run has copied or moved away
     swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
     database_error: str = ""  # Consul's error, if it exits because of a damaged database
-    pins: PinPlan = PinPlan()  # only while the Swarm has no leader
+    # Only while the Swarm has no leader:
+    pins: PinPlan = PinPlan()
+    is_snapshot_damaged: bool = False
+    can_send_snapshot: bool = True  # to the managers that will join
 
     # These are known only if Consul has a leader.
     in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
@@ -73,6 +77,11 @@ class RecoveryState:
         if self.raft is None:
             return ()
         return tuple(peer for peer in self.raft.peers if peer.address != self.address)
+
+    @property
+    def needs_rewrite(self) -> bool:
+        """Whether the Swarm's log has to be rewritten. That is not possible with autolock."""
+        return bool(self.pins.pins) or not (self.can_send_snapshot or self.pins == UNREADABLE_LOG)
 
     @property
     def has_lost_swarm(self) -> bool:
@@ -116,7 +125,15 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     elif state.is_native:
         state = replace(state, swarm=observe_swarm(host))
     is_leaderless = state.has_lost_swarm or (state.swarm is not None and not leader)
-    return replace(state, pins=_plan_pins(host, state)) if is_leaderless else state
+    if not is_leaderless:
+        return state
+    snapshot = host.engine_program.swarm_snapshot(state.swarm_directory)
+    return replace(
+        state,
+        pins=_plan_pins(host, state),
+        is_snapshot_damaged=snapshot is not None and snapshot.is_damaged,
+        can_send_snapshot=raft_snapshots.can_send(host.engine_program.version(), snapshot),
+    )
 
 
 def _plan_pins(host: Host, state: RecoveryState) -> PinPlan:

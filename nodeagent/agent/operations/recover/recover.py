@@ -276,6 +276,11 @@ def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan
         return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}")
     if request.rejoin:
         return _rejoin(spec, state, request)
+    if state.is_snapshot_damaged:
+        return block(
+            "this server's copy of the Swarm's state is damaged",
+            fix=f"recover another server, or on your computer: {laptop_command(spec.cluster)}",
+        )
     if state.leader:
         return _continue_with_leader(spec, state, request)
     return _lead_consul_alone(spec, state, state.raft, request)
@@ -442,8 +447,8 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
     """Copy the Swarm's state, and make this node its only manager."""
     if "swarm" not in state.copies:
         return change(*_copy_swarm(state, request))
-    if state.pins.pins:  # after a failure between the copy and the rewrite
-        return change(StopEngine(), *_pin_and_start(state))
+    if state.needs_rewrite:  # after a failure between the copy and the rewrite
+        return change(StopEngine(), *_rewrite_and_start(state))
     if swarm.state == UNKNOWN_SWARM_STATE:
         return Plan(waits_for=swarm.error)
     is_in_cluster = swarm.cluster_id in ("", state.swarm_id)
@@ -458,13 +463,13 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
 def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change, ...]:
     """Copy the Swarm's state from a stopped Engine: a copy from a running one could be torn."""
     copy = CopyData(state.swarm_directory, request.copies_directory / "swarm")
-    return StopEngine(), copy, *_pin_and_start(state)
+    return StopEngine(), copy, *_rewrite_and_start(state)
 
 
-def _pin_and_start(state: RecoveryState) -> tuple[Change, ...]:
-    """With pins, the Engine starts as the only manager, and needs no `--force-new-cluster`."""
+def _rewrite_and_start(state: RecoveryState) -> tuple[Change, ...]:
+    """After a rewrite, the Engine starts as the only manager without `--force-new-cluster`."""
     start = StartUnit(paths.ENGINE_UNIT)
-    if not state.pins.pins:
+    if not state.needs_rewrite:
         return (start,)
     endpoint = listen_address(state.address)
     return RewriteSwarmLog(state.swarm_directory, endpoint, state.pins.pins), start
@@ -569,7 +574,7 @@ def _later_changes(
     changes: list[Change] = []
     if state.is_native:
         changes += _copy_swarm(state, request)
-        changes += () if state.pins.pins else force_new_swarm_cluster(state.address)
+        changes += () if state.needs_rewrite else force_new_swarm_cluster(state.address)
     raft_without_peers = replace(raft, peers=())
     alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
     changes += _forget_gone_servers(spec, alone, request)

@@ -49,6 +49,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.docker.engine import listen_address
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer, SwarmObjects
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm import raft_snapshots
 from nodeagent.shared.records.recovery_records import (
     ANSWER_TIMEOUT_S,
     MIN_SELF_CORRECTING_SERVERS,
@@ -182,12 +183,14 @@ def _survey_swarm(host: Host) -> EngineSurvey:
     if not membership:
         return EngineSurvey(is_running)
     files = host.engine_program.swarm_files(swarm_directory(host))
+    snapshot = host.engine_program.swarm_snapshot(swarm_directory(host))
     found = EngineSurvey(
         is_running,
         files,
         is_expired=files.expires_at < host.clock.now(),
         address=without_port(membership.get("AdvertiseAddr") or ""),
         managers=_known_managers(host, membership),
+        is_damaged=snapshot is not None and snapshot.is_damaged,
     )
     if not _has_swarm_leader(host):
         return found
@@ -318,14 +321,17 @@ class _Node:
         """Make this node the Swarm's only manager.
 
         `--force-new-cluster` keeps the manager's old address, whichever address it is given
-        (docker/for-linux#523). For a new address, and for pins, the log is rewritten instead.
+        (docker/for-linux#523). For a new address, for pins, and for a snapshot that the Engine
+        cannot send to the other managers, the log is rewritten instead.
         """
         if _has_swarm_leader(self.host):
             return
         address, directory = self.task.address, swarm_directory(self.host)
         yield from self._stop_engine()
         membership = _read_membership(self.host)
-        if self.task.pins or self._at_own_address(membership) != membership:
+        program = self.host.engine_program
+        can_send = raft_snapshots.can_send(program.version(), program.swarm_snapshot(directory))
+        if self.task.pins or self._at_own_address(membership) != membership or not can_send:
             yield RewriteSwarmLog(directory, listen_address(address), self.task.pins)
             yield self._write_membership(self._at_own_address(membership))
             yield StartUnit(paths.ENGINE_UNIT)

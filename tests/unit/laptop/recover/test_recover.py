@@ -29,7 +29,7 @@ from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh import readiness
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
-from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects
+from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects, SwarmSnapshot
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
@@ -540,3 +540,31 @@ def test_lost_servers_are_reported_until_others_have_replaced_them() -> None:
     assert "has left 2 of 3 servers" in status()
     site.world.machine(server.spec, "10.0.0.8")
     assert ("has left" in status(), key in site.world.kv) == (False, False)
+
+
+def test_the_swarm_continues_from_an_older_log_if_the_newest_copy_is_damaged() -> None:
+    site = three_of_five()
+    before = site.texts()
+    site["server2"].program.snapshot = SwarmSnapshot("damaged", 9000, "incomplete")
+    site.follow_plan()
+    assert site.swarm.continued_from == {"server1"}
+    assert_recovered(site, before)
+
+
+def test_the_swarm_does_not_continue_from_a_damaged_copy() -> None:
+    site = two_of_three()
+    site["server2"].program.snapshot = SwarmSnapshot("damaged", 9000, "incomplete")
+    before = site.texts()
+    with pytest.raises(RefusedError, match="nodeagent restore"):
+        site.recover("server1", "server3", is_confirmed=True)
+    assert site.texts() == before
+
+
+def test_a_snapshot_that_the_engine_cannot_send_is_rewritten() -> None:
+    site = three_of_five()
+    before, program = site.texts(), site["server2"].program
+    program.installed_version = "29.1.3"
+    program.snapshot = SwarmSnapshot("large", 6 << 20, "intact")
+    site.follow_plan()
+    assert program.snapshot is None
+    assert_recovered(site, before)
