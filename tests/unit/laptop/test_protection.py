@@ -131,7 +131,7 @@ def test_a_push_turns_public_encryption_off_only_if_the_file_says_so() -> None:
     assert laptop["alder"].settings["network"] != {"encryption": "wireguard"}
 
 
-def test_later_user_data_keeps_the_source_of_docker(capsys: pytest.CaptureFixture[str]) -> None:
+def test_later_user_data_keeps_the_source_of_docker(capfd: pytest.CaptureFixture[str]) -> None:
     def sources(keys: str) -> set[str]:
         assert generate(keys) == Exit.OK
         return {source for _, source in key_files.earlier_user_data([Path()], LocalFiles())}
@@ -139,8 +139,8 @@ def test_later_user_data_keeps_the_source_of_docker(capsys: pytest.CaptureFixtur
     assert sources(PRIVATE) == {"docker"}
     assert sources(f"engine: {{packages: distribution}}\n{PRIVATE}") == {"distribution"}
     assert sources(PRIVATE) == {"distribution"}
-    assert "engine.packages" not in capsys.readouterr().err
+    assert "engine.packages" not in capfd.readouterr().err
     for role in ("server", "worker"):
         Path(f"{role}.yaml").unlink()
     assert sources(PRIVATE) == {"docker"}
-    assert "for a running cluster with docker.io, set it to distribution" in capsys.readouterr().err
+    assert "for a running cluster with docker.io, set it to distribution" in capfd.readouterr().err
