@@ -27,13 +27,15 @@ DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its con
 RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py
 _REGISTRY_TIMEOUT_S = 20
 _BATCH_S = 5  # far less than a lock outlasts its confirmation
-_SSH_PORT = re.compile(r"^listenaddress \S+:(\d+)", re.MULTILINE)
+_SSH_PORT = re.compile(r"(?im)^listenaddress \S+:(\d+)")  # `ListenAddress` from OpenSSH 10.5 on
 _LISTENER = re.compile(r'(?m)^(tcp|udp) +\S+ +\d+ +\d+ +\S+:(\d+) [^"\n]*(?:"([^"]*)")?')  # of ss
 # The Engine has one status for most errors of a registry. These are Go's words for a failure of the
-# network, and the statuses of a server that is out of order; anything else is a refusal.
+# network, the statuses of a server that is out of order, and those of a rate limit. Anything else
+# is a refusal.
 _NO_ANSWER = re.compile(
     r"dial (tcp|udp)|proxyconnect|connection (refused|reset)|[Tt]imeout|deadline exceeded|\bEOF\b"
     r"|no such host|server misbehaving|(?i:status)\b.*\b5\d\d\b|\b5\d\d (Bad|Gate|Inter|Serv)"
+    r"|\btoomanyrequests\b|\b429 Too Many Requests"
 )
 
 
