@@ -7,9 +7,10 @@ table() {
     echo "$2"
     cat "$rules"
     echo "}"
-    # Whoever has knocked stays let in, for the time that is left.
+    # Whoever has knocked stays let in, for the time that is left. Older kernels list a timeout.
     if grep -q '^set knocked ' "$rules"; then
-        nft list set inet nodeagent knocked 2>/dev/null | grep -oE '[0-9.]+ expires [0-9a-z]+' |
+        nft list set inet nodeagent knocked 2>/dev/null |
+            grep -oE '[0-9.]+( timeout [0-9a-z]+)? expires [0-9a-z]+' |
             sed "s/.*/add element inet $1 knocked { & }/"
     fi
     grep -q '^chain published ' "$rules" || return 0

@@ -257,7 +257,8 @@ def test_machines_in_three_routed_subnets_form_a_cluster_that_a_fourth_joins(
             machine.sh("systemctl stop nodeagent")  # none of them knocks
     set_ports(server, "closed", "answer only its nodes")
     assert reached_ports(provider, server) == set()
-    knocked = re.findall(r"([\d.]+) expires", server.sh("nft list set inet nodeagent knocked"))
+    listed = server.sh("nft list set inet nodeagent knocked")
+    knocked = re.findall(r"([\d.]+)(?: timeout \w+)? expires", listed)
     assert set(knocked) <= {servers["server2"]}
     wait_application(provider)
     assert server.sh("docker service ps -q hello_web") == tasks
