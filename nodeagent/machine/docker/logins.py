@@ -7,6 +7,7 @@ import json
 import os
 import queue
 import threading
+import warnings
 from collections.abc import Callable, Collection
 
 from nodeagent.core.control_characters import one_line
@@ -40,6 +41,15 @@ def read_logins(registries: Collection[str], warn: Callable[[str], None]) -> dic
     return logins
 
 
+def stored_login(registry: str) -> JsonObject | None:
+    """Return the login in config.json or its credential helper; raises DockerException."""
+    import docker.auth  # slow to load
+
+    # For a missing helper, the SDK prints a Python warning before it raises the same message.
+    warnings.filterwarnings("ignore", category=UserWarning, module=r"docker\.credentials\.")
+    return docker.auth.load_config().resolve_authconfig(registry)
+
+
 def _has_settings() -> bool:
     """Whether Docker's library could find any login. Loading it takes a tenth of a second."""
     has_variable = any(map(os.environ.get, (LOGINS_VARIABLE, "DOCKER_CONFIG")))
@@ -48,15 +58,12 @@ def _has_settings() -> bool:
 
 
 def _read_login(registry: str, answers: queue.SimpleQueue[str | Exception]) -> None:
-    import docker.auth  # slow to load
     from docker.errors import DockerException
 
     try:
-        found = _from_environment(registry) or docker.auth.load_config().resolve_authconfig(
-            registry
-        )
+        found = _from_environment(registry) or stored_login(registry)
     except DockerException as error:
-        answers.put(error)
+        answers.put(DockerException(error.__cause__ or error))  # its own text has the cause's repr
         return
     except (ValueError, TypeError, AttributeError, KeyError, OSError):  # their texts may quote it
         source = f"{LOGINS_VARIABLE} or " * bool(os.environ.get(LOGINS_VARIABLE))

@@ -25,6 +25,7 @@ import urllib3
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
 from nodeagent.machine.docker.image_names import DOCKER_HUB, DOCKER_HUB_API
+from nodeagent.machine.docker.logins import stored_login
 from nodeagent.machine.linux.system_calls import memfd_create
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.http_download import (
@@ -57,7 +58,7 @@ class Repository:
     def __init__(self, image: str) -> None:
         self._image = image
         registry, name = docker.auth.resolve_repository_name(image)
-        credentials = docker.auth.resolve_authconfig(docker.auth.load_config(), registry) or {}
+        credentials = stored_login(registry) or {}
         # A credential helper returns capitalised keys.
         self._credentials = {name.lower(): value for name, value in credentials.items()}
         os.environ.update(_proxy_variables())  # this helper process does nothing else
