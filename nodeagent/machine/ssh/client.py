@@ -46,6 +46,8 @@ _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authenti
 _NAMES_OTHER_USER = re.compile(r'Please login as the user "([a-z_][a-z0-9_.-]{0,31})"')
 # The ForceCommand for root in the images of DigitalOcean's marketplace, during their first boot.
 _ASKS_TO_WAIT = "Please wait while we get your droplet ready"
+# sshd then runs no command, even after a login with a key: do_pwchange in OpenSSH's session.c.
+_PASSWORD_EXPIRED = "Password change required but no TTY available."
 
 
 # -- Host keys
@@ -219,6 +221,7 @@ class SshClient:
         That file is used in addition to the user's own. ssh rejects a machine if these files have
         keys for it, but not the one that it presents.
         """
+        pipes.raise_open_file_limit()
         self._known_hosts = str(known_hosts)
         self._logins: dict[str, _LoginSettings] = {}
         self._host_keys: dict[str, str] = {}
@@ -277,6 +280,12 @@ class SshClient:
             self._connection(machine).abandon()  # it keeps the settings that it was opened with
             hint = f"write its login as {other_user[1]}@{machine.rpartition('@')[2]}"
             raise HostError("log in to", machine, f"it asks for the user {other_user[1]}", hint)
+        if exit_code and _PASSWORD_EXPIRED in result.errors:
+            self._connection(machine).abandon()  # it would be refused after the change, too
+            login = Login.parse(machine)
+            hint = "log in once to set a new one, and run this again:"
+            cause = f"the password of {login.user} has expired"
+            raise HostError("log in to", machine, cause, hint + own_line(login.command_line()))
         if result.output.startswith(_ASKS_TO_WAIT):
             self._connection(machine).abandon()
             raise LoginError("log in to", machine, result.output.strip()[:MAX_MESSAGE_CHARACTERS])
@@ -484,7 +493,7 @@ class SshClient:
                 is_missing = isinstance(error.__cause__, FileNotFoundError)
                 hint = "install openssh-client" if is_missing else ""
                 raise HostError("run", "ssh", error.cause, hint) from error
-            settings = dict(line.partition(" ")[::2] for line in printed.splitlines())
+            settings = {key.lower(): value for key, value in re.findall(r"(\S+) (.*)", printed)}
             host = settings.get("hostname", login.host)
             port = settings.get("port", "22")
             name = host if port == "22" else f"[{host}]:{port}"

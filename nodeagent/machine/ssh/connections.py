@@ -57,7 +57,7 @@ class Connection:
 
     def keep(self, interpreter: Interpreter) -> None:
         """Keep one session for the next script: sshd allows only ten on a connection."""
-        self._idle[:] = [interpreter]
+        self._idle[:] = [interpreter] if interpreter.is_worth_keeping else []
 
     def take_interpreter(self) -> Interpreter | None:
         with contextlib.suppress(IndexError):

@@ -64,6 +64,10 @@ class Interpreter:
     def is_usable(self) -> bool:
         return self._ssh.close.alive and abs(time.time() - self._used_at) < MAX_IDLE_S
 
+    @property
+    def is_worth_keeping(self) -> bool:
+        return not self._ssh.uses_scarce_files
+
     def run(
         self, source: str, arguments: Sequence[str], deadline: float, start_deadline: float
     ) -> RemoteResult:

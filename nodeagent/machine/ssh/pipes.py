@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import resource
 import selectors
 import subprocess
 import time
@@ -14,6 +16,7 @@ from nodeagent.machine.ssh.login import RemoteResult
 # Against output without end. A listing of a Swarm needs about 1 MiB for 1,500 tasks.
 MAX_OUTPUT_BYTES = 256 * 2**20
 CHUNK_BYTES = 2**16  # read or written at once
+_WANTED_OPEN_FILES = 10240  # OPEN_MAX, above which macOS may refuse a limit: its setrlimit(2)
 
 
 class OutputTooLargeError(Exception):
@@ -30,13 +33,23 @@ class PipedProgram:
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         self._input = self._process.stdin
-        os.set_blocking(self._input.fileno(), False)
+        self._descriptor = self._input.fileno()
+        os.set_blocking(self._descriptor, False)
         self.output, self.errors = bytearray(), bytearray()
         self._open = {self._process.stdout: self.output, self._process.stderr: self.errors}
         #: Kills the program if it is still running; at the latest when this object is dropped.
         self.close = weakref.finalize(self, _kill, self._process)
         self._unsent = memoryview(b"")
         self._is_last_input = False
+
+    @property
+    def uses_scarce_files(self) -> bool:
+        """Whether over a quarter of the allowed files were open when it started.
+
+        A new descriptor gets the lowest free number. The rest is needed for parallel commands.
+        """
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return limit != resource.RLIM_INFINITY and self._descriptor > limit // 4
 
     def send(self, data: bytes, *, is_last: bool = False) -> None:
         """Queue input for `wait_until`."""
@@ -88,6 +101,15 @@ class PipedProgram:
             selector.unregister(self._input)
             if self._is_last_input:
                 self._input.close()
+
+
+def raise_open_file_limit() -> None:
+    """Allow three pipes for each of many machines. The soft limit on macOS is only 256 files."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _WANTED_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _WANTED_OPEN_FILES)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
