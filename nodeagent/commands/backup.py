@@ -7,7 +7,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -200,6 +200,7 @@ def _print_list(listed: BackupListing, *, is_json: bool) -> int:
 
 def _show_backup(arguments: argparse.Namespace) -> None:
     """Print what is in a backup, and with --unpack write its files to a directory."""
+    from nodeagent.machine import case_conflicts
     from nodeagent.shared.reports import backup_list
 
     path = backup_path(arguments.file) if arguments.file else _newest_path()
@@ -212,16 +213,23 @@ def _show_backup(arguments: argparse.Namespace) -> None:
             )
         _keep_unpacked_out(arguments.unpack, backup.files)
         # It is unpacked in a second pass, now that it is known to be intact.
-        open_backup(path, arguments.secrets_file, into=arguments.unpack)
+        unpacked = open_backup(path, arguments.secrets_file, into=arguments.unpack)
+        for name, saved in zip(backup.files, unpacked.files, strict=True):
+            if Path(saved) != Path(name):
+                print(case_conflicts.describe(arguments.unpack / name, Path(saved)))
         print(f"the files are in {arguments.unpack}")
 
 
-def _keep_unpacked_out(directory: Path, names: Iterable[str]) -> None:
+def _keep_unpacked_out(directory: Path, names: Sequence[str]) -> None:
     from nodeagent.commands.messages import say_on_stderr
     from nodeagent.laptop.ignore_files import keep_out
+    from nodeagent.laptop.ignore_patterns import Private, Wildcard
+    from nodeagent.machine import case_conflicts
     from nodeagent.machine.linux.files import LocalFiles
 
-    private = [directory / name for name in names]
+    private: list[Private] = [directory / name for name in names]
+    for parent in dict.fromkeys((directory / name).parent for name in names):
+        private.append(Wildcard(parent, f"*.{case_conflicts.MARK}-*"))
     if not os.path.lexists(directory):  # so it contains nothing else
         private = [directory]
     keep_out(LocalFiles(), "the backup's files", private, say_on_stderr)

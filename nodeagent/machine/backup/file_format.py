@@ -26,6 +26,7 @@ from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
 from nodeagent.core.errors import RefusedError
+from nodeagent.machine.case_conflicts import NewNames
 
 FORMAT = 1
 CHUNK_BYTES = 1 << 16
@@ -68,11 +69,13 @@ def write(
 def read(path: Path, key: bytes, into: Path | None = None) -> tuple[dict[str, bytes], list[str]]:
     """Return the parts and the names of the owner's files, which are extracted `into` a directory.
 
+    The names are those of the extracted files, which may differ if the file system ignores case.
     Raises RefusedError if the file is not a backup, is too new, needs another key, or is damaged.
     Raises OSError too.
     """
     parts = {}
     user_file_names = []
+    new_names = NewNames()
     with path.open("rb") as file:
         header = file.readline(_MAX_HEADER_BYTES)
         _check_header(path, header, key)
@@ -87,9 +90,9 @@ def read(path: Path, key: bytes, into: Path | None = None) -> tuple[dict[str, by
                     if directory != USER_FILES:
                         parts[entry.name] = source.read()
                         continue
-                    user_file_names.append(name)
                     if into is not None:
-                        _extract_file(source, into, name)
+                        name = _extract_file(source, into, name, new_names)
+                    user_file_names.append(name)
             decryptor.read()  # authenticates the rest, up to the final chunk
         except (CryptoError, EOFError, tarfile.TarError) as error:
             raise RefusedError(
@@ -128,15 +131,16 @@ def _add_to_archive(archive: tarfile.TarFile, name: str, source: IO[bytes], size
     archive.addfile(entry, source)
 
 
-def _extract_file(source: IO[bytes], into: Path, name: str) -> None:
-    """Extract one file; it never overwrites an existing one."""
+def _extract_file(source: IO[bytes], into: Path, name: str, new_names: NewNames) -> str:
+    """Extract one file, and return its name; it never overwrites an existing one."""
     if name.startswith("/") or ".." in name.split("/"):  # with security off, anyone has the key
         raise tarfile.TarError(name)
-    path = into / name
-    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    (into / name).parent.mkdir(0o700, parents=True, exist_ok=True)
+    path = new_names.choose(into / name)
     path.touch(0o600, exist_ok=False)
     with path.open("wb") as file:
         shutil.copyfileobj(source, file)
+    return str(path.relative_to(into))
 
 
 class _Encryptor:

@@ -25,6 +25,7 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.core.quantities import MIB, format_size
+from nodeagent.machine import case_conflicts
 from nodeagent.machine.process.command_output import MAX_LINE_BYTES, Producer, start_producer
 
 END = "."  # tarfile takes an archive that is cut off between two members for a complete one
@@ -76,24 +77,33 @@ def receive(
             if exit_code.result() == Exit.OK:
                 raise HostError("download into", directory, "the server has sent no files")
             return exit_code.result()  # the sender has said why
-        _refuse_existing(header, directory)
-        listed = [f"{directory / name} ({format_size(n)})" for name, n in header.sizes.items()]
+        _refuse_existing(header.sizes, directory)
         if is_plan:
-            say(one_line(f"Without --plan, this writes {', '.join(listed)}."))
+            say(f"Without --plan, this writes {_list_files(header.sizes, directory)}.")
             return exit_code.result()
         before_writing(header.sizes)
         with _incomplete_directory(directory) as incomplete:
-            is_complete = _Unpacker(incomplete, header, say).unpack(stream)
+            unpacker = _Unpacker(incomplete, header, say)
+            is_complete = unpacker.unpack(stream)
             stream.read(BUFFER_BYTES)  # the archive's padding
             stream.close()
             if exit_code.result() != Exit.OK or not is_complete:
                 cause = "the transfer is incomplete, so nothing was kept"
                 raise HostError("download into", directory, cause)
-            _refuse_existing(header, directory)
-            for name in header.sizes:
+            sizes = {unpacker.top_names[name]: size for name, size in header.sizes.items()}
+            if sizes != header.sizes:
+                before_writing(sizes)
+            _refuse_existing(sizes, directory)
+            for name in sizes:
                 (incomplete / name).rename(directory / name)
-    say(Done(one_line(f"Downloaded {', '.join(listed)}.")))
+    for chosen, wanted in unpacker.names.renamed.items():
+        say(case_conflicts.describe(directory / wanted.relative_to(incomplete), chosen))
+    say(Done(f"Downloaded {_list_files(sizes, directory)}."))
     return Exit.OK
+
+
+def _list_files(sizes: Mapping[str, int], directory: Path) -> str:
+    return one_line(", ".join(f"{directory / it} ({format_size(n)})" for it, n in sizes.items()))
 
 
 def _read_header(stream: IO[bytes], say: Callable[[str], None]) -> DownloadHeader | None:
@@ -112,8 +122,8 @@ def _is_file_name(name: str) -> bool:
     return name not in ("", ".", "..") and "/" not in name
 
 
-def _refuse_existing(header: DownloadHeader, directory: Path) -> None:
-    for name in header.sizes:
+def _refuse_existing(names: Collection[str], directory: Path) -> None:
+    for name in names:
         if os.path.lexists(directory / name):
             problem = f"nothing was downloaded, because {directory / name} exists"
             raise RefusedError(one_line(f"{problem}: move it away, or choose another directory"))
@@ -139,7 +149,10 @@ class _Unpacker:
 
     def __init__(self, top: Path, header: DownloadHeader, say: Callable[[str], None]) -> None:
         self._top, self._header, self._say = top, header, say
-        self._parents: list[tarfile.TarInfo] = []  # of the next member, the outermost first
+        self.names = case_conflicts.NewNames()
+        self.top_names: dict[str, str] = {}  # as they were created, by their names in the archive
+        # The directories of the next member, the outermost first, each with its path here.
+        self._parents: list[tuple[tarfile.TarInfo, Path]] = []
         self._received_bytes = 0
 
     def unpack(self, stream: IO[bytes]) -> bool:
@@ -148,31 +161,33 @@ class _Unpacker:
             for member, content in members(stream):
                 self._leave_directories(member)
                 if member.name == END:
-                    return set(os.listdir(self._top)) == set(self._header.sizes)
+                    return self.top_names.keys() == self._header.sizes.keys()
                 self._create(member, content)
         return False
 
     def _leave_directories(self, member: tarfile.TarInfo) -> None:
-        while self._parents and self._parents[-1].name != member.name.rpartition("/")[0]:
-            self._set_time(self._parents.pop())
+        while self._parents and self._parents[-1][0].name != member.name.rpartition("/")[0]:
+            _set_time(*self._parents.pop())
 
     def _create(self, member: tarfile.TarInfo, content: IO[bytes] | None) -> None:
         name = member.name.rpartition("/")[2] if self._parents else member.name
         if not _is_file_name(name):
             raise ValueError(f"{member.name} is not inside a directory of the backup")
-        path = self._top / member.name
+        path = self.names.choose((self._parents[-1][1] if self._parents else self._top) / name)
+        if not self._parents:
+            self.top_names[name] = path.name
         # On the node, a volume's parent directories keep other users out. Here its top has to.
         mode = member.mode & (0o755 if self._parents else 0o700)
         if member.isdir():
             path.mkdir(mode | 0o700)
-            self._parents.append(member)
+            self._parents.append((member, path))
         elif member.issym():
             path.symlink_to(member.linkname)
         elif content is not None:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with open(os.open(path, flags, mode | 0o600), "wb") as file:
                 self._copy(content, file)
-            self._set_time(member)
+            _set_time(member, path)
         else:  # restic sends each hard link as a file
             raise ValueError(f"{member.name} is not a file, a directory or a symbolic link")
 
@@ -184,5 +199,6 @@ class _Unpacker:
                 sizes = map(format_size, (self._received_bytes, sum(self._header.sizes.values())))
                 self._say(Progress.of("download", " of ".join(sizes)))
 
-    def _set_time(self, member: tarfile.TarInfo) -> None:
-        os.utime(self._top / member.name, (member.mtime, member.mtime))
+
+def _set_time(member: tarfile.TarInfo, path: Path) -> None:
+    os.utime(path, (member.mtime, member.mtime))
