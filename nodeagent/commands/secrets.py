@@ -7,7 +7,6 @@ cluster.
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -78,8 +77,7 @@ def add_to(commands: Any) -> None:
 
 def run_new(arguments: argparse.Namespace) -> int:
     """Write the keys of a new cluster; raises UsageError where it would replace a file."""
-    from nodeagent.commands.private_files import keep_private
-    from nodeagent.commands.user_data import warn_if_output_is_readable
+    from nodeagent.commands.private_files import keep_private, print_keys
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
@@ -90,9 +88,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     if file == Path("-"):
         new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
         text = cluster_secrets.dump(new_secrets)
-        keep_private(file)
-        sys.stdout.write(text.reveal())
-        warn_if_output_is_readable()
+        print_keys(text.reveal())
         return Exit.OK
     if files.exists(file):
         raise UsageError(

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
-import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -20,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.backup import open_restore_source
 from nodeagent.commands.parser import add_command
-from nodeagent.commands.private_files import STANDARD_OUTPUT, keep_private
+from nodeagent.commands.private_files import keep_private, print_keys
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
@@ -272,9 +270,10 @@ def write_files_for_all_roles(
     key_files.refuse_other_files(user_data_files, files)
     keep_private(*[file] * cluster.is_secured, *user_data_files)
     if cluster.is_secured and keys is None:
-        if not files.exists(file):
-            print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
+        is_new = not files.exists(file)
         keys = key_files.load_or_create_keys(file, files, pki, clock)
+        if is_new:
+            print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
     now = clock.now()
     paths_written = key_files.write_user_data(cluster, Path(), keys, pki, files, now, merge, source)
     for path in paths_written:
@@ -312,21 +311,8 @@ def print_for_role(
         now = SystemClock().now()
         secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
     text = merge(user_data.render(cluster, role, secrets_json, source))
-    if secrets_json is not None:
-        keep_private(STANDARD_OUTPUT)
-    sys.stdout.write(text)
-    if secrets_json is not None:
-        warn_if_output_is_readable()
+    if secrets_json is None:
+        sys.stdout.write(text)
+    else:
+        print_keys(text)
     return Exit.OK
-
-
-def warn_if_output_is_readable() -> None:
-    """Warn if standard output, which has received keys, is a file that others can read."""
-    out = os.fstat(sys.stdout.fileno())
-    mode = stat.S_IMODE(out.st_mode)
-    if stat.S_ISREG(out.st_mode) and mode & 0o077:
-        log.warning(
-            "the output holds keys, and others can read that file (mode %o): chmod 600 it, "
-            "and set umask 077 first the next time",
-            mode,
-        )

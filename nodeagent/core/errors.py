@@ -229,6 +229,16 @@ class CommandTimeout(HostError):
         super().__init__("run", command, f"timeout: no end within {timeout_s:g} s")
 
 
+class ModesIgnored(HostError):
+    """A file with keys was not written, because its file system cannot keep it private."""
+
+    CAUSE = "its file system ignores permissions, so other users could read the keys"
+
+    def __init__(self, path: Path) -> None:
+        hint = "use a directory on another file system, such as your home directory"
+        super().__init__("write", path, self.CAUSE, hint)
+
+
 class AccessDenied(HostError):
     """A request was rejected because of the token that was sent with it."""
 

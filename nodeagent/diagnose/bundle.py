@@ -44,7 +44,8 @@ def write(path: Path, facts: Facts, took_s: float, *, only: Sequence[str], with_
     if path == Path("-"):
         sys.stdout.write(text)
     else:
-        LocalFiles().write(path, text, 0o600)
+        files = LocalFiles()
+        files.write(path, text, None if files.ignores_modes(path) else 0o600)  # it has no keys
     name = "the bundle" if path == Path("-") else path
     print(
         f"{name}: facts and verdict, {logs}. Only what looks like a secret is redacted, "

@@ -10,7 +10,7 @@ from typing import IO
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import UsageError, own_line
+from nodeagent.core.errors import ModesIgnored, UsageError, own_line
 from nodeagent.laptop.ignore_files import keep_out, with_temporary
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.relay import run_on
@@ -61,6 +61,8 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
 
 def _save_snapshot(cluster: RemoteCluster, machine: Target, words: list[str], file: Path) -> int:
     """Save a snapshot with mode 600, because it contains tokens. The node keeps no copy."""
+    if cluster.directory.files.ignores_modes(file):
+        raise ModesIgnored(file)
     keep_out(
         cluster.directory.files, file.name, with_temporary(file), cluster.say_aside or cluster.say
     )

@@ -86,6 +86,13 @@ class Files(Protocol):
         Under sudo, that user is the one who typed the command.
         """
 
+    def ignores_modes(self, path: Path) -> bool:
+        """Whether a file at this path would be open to other users even with mode 600.
+
+        That is so on FAT, on many network shares, and by default below /mnt/c in WSL
+        (https://learn.microsoft.com/windows/wsl/file-permissions). False if it cannot be tested.
+        """
+
     def make_private_directory(self, path: Path) -> None:
         """Create a directory that only root can use; an existing one stays as it is."""
 

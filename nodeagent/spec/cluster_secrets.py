@@ -30,7 +30,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent.core import file_limits, json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, Problem, Secret, SpecError
+from nodeagent.core.errors import HostError, ModesIgnored, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.input_file import STANDARD_INPUT, decode, display_name, is_zero_filled
 from nodeagent.machine.model import JsonObject
@@ -362,6 +362,12 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
         hint = shell_command("chmod", "600", file)
         if file == paths.SECRETS:
             hint += f"; chown root {file}"
+        if files.ignores_modes(file):
+            message = ModesIgnored.CAUSE
+            hint = (
+                "move its directory to another file system, such as your home directory, and "
+                f"there run {shell_command('chmod', '600', file.name)}"
+            )
     else:
         message = "there is no such file"
         hint = (

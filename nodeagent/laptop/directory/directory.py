@@ -368,7 +368,11 @@ class ClusterDirectory:
             return
         present_text = self.files.read(self.machines_file)
         if present_text and not _TABLE_HEADING.search(present_text):
-            self.files.write(self.machines_file.with_suffix(".txt.orig"), present_text, 0o600)
+            original = self.machines_file.with_suffix(".txt.orig")
+            if self.files.ignores_modes(original):  # the list itself was just as open
+                self.files.write(original, present_text, None)
+            else:
+                self.files.write(original, present_text, 0o600)
         ordered = sorted(targets, key=lambda target: target.role)
         self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
 

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, ModesIgnored
 from nodeagent.core.file_limits import MAX_BYTES
 
 if TYPE_CHECKING:  # the command `status` imports this module, and has to start quickly
@@ -86,8 +86,18 @@ class LocalFiles:
             return True
         return file.st_mode & 0o077 == 0
 
+    def ignores_modes(self, path: Path) -> bool:
+        import tempfile
+
+        directory = os.path.dirname(os.path.realpath(path))
+        with contextlib.suppress(OSError), tempfile.NamedTemporaryFile(dir=directory) as probe:
+            return _stays_open(Path(probe.name))
+        return False
+
     def write(self, path: Path, text: str, mode: int | None) -> None:
         with _as_host_error("write", path), replacing(path) as (temporary, old):
+            if mode is not None and not mode & 0o077 and _stays_open(temporary):
+                raise ModesIgnored(path)
             temporary.write_bytes(text.encode("utf-8", "surrogateescape"))
             if mode is not None:
                 temporary.chmod(mode)
@@ -354,6 +364,13 @@ def replacing(path: Path, name: str = "") -> Iterator[tuple[Path, os.stat_result
         _fsync(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def _stays_open(new_file: Path) -> bool:
+    """Set a new, empty file to mode 600, and return whether other users still have access."""
+    with contextlib.suppress(OSError):
+        new_file.chmod(0o600)
+    return bool(new_file.stat().st_mode & 0o077)
 
 
 def _resolve_trusted_link(path: Path) -> Path:

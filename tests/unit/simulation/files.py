@@ -89,6 +89,9 @@ class FakeFiles:
         path = self._follow_links(path)
         return path in self.texts and not self.modes.get(path, 0o644) & 0o077
 
+    def ignores_modes(self, path: Path) -> bool:
+        return False
+
     def make_private_directory(self, path: Path) -> None:
         if self._follow_links(path) in self.texts:
             raise HostError("make the directory", path, "File exists")
