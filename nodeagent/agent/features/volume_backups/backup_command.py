@@ -88,11 +88,12 @@ def _mark_strays(volumes: Iterable[ListedVolume], locations: Locations) -> Itera
         strays = [node for node in locations.strays_of(volume.name) if node.name == volume.node]
         location = locations.location_of(volume.name)
         is_elsewhere = location is not None and location.repository not in ("", volume.repository)
+        has_one_copy = volume.name in locations.users or not locations.is_per_node(volume.name)
         if strays and not volume.is_lost:
             reported = locations.reported_volumes(strays[0])
             if reported is None or volume.name in reported:
                 yield replace(volume, is_stray=True)
-        elif not (volume.is_lost and is_elsewhere and volume.name in locations.users):
+        elif not (volume.is_lost and is_elsewhere and has_one_copy):
             yield volume
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -215,8 +216,11 @@ def read_report(files: Files) -> VolumeReport:
     return VolumeReport.parse(files.read(paths.VOLUMES_REPORT))
 
 
-def published_text(host: Host) -> str:
-    """Return the record that the node publishes for the servers; "" until it has a secret."""
+def published_text(host: Host, removed: Collection[str] = ()) -> str:
+    """Return the record that the node publishes for the servers; "" until it has a secret.
+
+    The `removed` volumes are published as inactive, although no backup has noticed that yet.
+    """
     secret = host.files.read(paths.VOLUMES_SECRET)
     if not secret:
         return ""
@@ -224,7 +228,8 @@ def published_text(host: Host) -> str:
     free_gib = None
     with contextlib.suppress(HostError):
         free_gib = host.files.free_bytes(swarm_mode.data_root(host)) // GIB
-    published = NodeVolumes(
-        secret, read_report(host.files), FORMAT, consul_id, blocked_names(host.files), free_gib
-    )
+    report = read_report(host.files)
+    states = (replace(it, is_active=False) if it.name in removed else it for it in report.volumes)
+    report = replace(report, volumes=tuple(states))
+    published = NodeVolumes(secret, report, FORMAT, consul_id, blocked_names(host.files), free_gib)
     return json_records.dump(published)

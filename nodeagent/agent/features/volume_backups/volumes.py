@@ -7,6 +7,7 @@ it. On servers, the step also applies the changes that restore_coordinator.py pl
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterator
 from dataclasses import field, replace
@@ -19,12 +20,13 @@ from nodeagent.agent.features.volume_backups import restore_coordinator, schedul
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.secrets import read_node_secrets
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import Secret
+from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S
+from nodeagent.machine.volumes.listings import Volume
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import holds, restore_advice
 from nodeagent.shared.backups.backup_names import password, repository_name
@@ -34,6 +36,7 @@ from nodeagent.shared.records.volume_records import (
     Grant,
     GrantedRestore,
     GrantedSave,
+    LocalVolumes,
     NodeVolumes,
     RegistryLogins,
     VolumeRestore,
@@ -82,14 +85,34 @@ def observe(spec: NodeSpec, host: Host) -> VolumesState:
         return state
     if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
         return replace(state, is_classic=True)
-    text = schedule.published_text(host)
-    state = replace(state, published_text=text, entries=readable_entries(spec, host))
+    state = replace(state, entries=readable_entries(spec, host))
+    text = schedule.published_text(host, _removed_volumes(spec, host, state))
+    state = replace(state, published_text=text)
     state = replace(state, has_reserve=host.files.exists(paths.VOLUMES_RESERVE))
     secrets = read_node_secrets(spec, host)[0].secrets
     if not isinstance(secrets, ServerSecrets):
         return state
     cluster = (ClusterRecords.read(spec, host), SwarmListing.read(host), secrets)
     return replace(state, now=host.clock.now(), cluster=cluster)
+
+
+def _removed_volumes(spec: NodeSpec, host: Host, state: VolumesState) -> set[str]:
+    """Return the volumes that were deleted on purpose since this node's last backup.
+
+    The servers would list them as lost if the node were removed before its next backup.
+    """
+    entry = state.entries.get(KvKeys(spec.key_prefix).local_volumes(state.node), ABSENT)
+    active = {each.name for each in schedule.read_report(host.files).volumes if each.is_active}
+    local = json_records.parse(LocalVolumes, entry.value) if active else None
+    grant = json_records.parse(Grant, state.grant_text) if local else None
+    if local is None or grant is None or grant.restores or grant.saves:
+        return set()
+    missing = {name for name in active if not name.startswith("/") and name not in local.names}
+    missing = (missing | active.intersection(local.deleted)) - grant.deleted.keys()
+    if missing:
+        with contextlib.suppress(HostError):  # the entry may be older than a volume
+            return missing - {Volume(each).name for each in host.engine.volumes()}
+    return set()
 
 
 def diff(spec: NodeSpec, state: VolumesState) -> Plan:

@@ -13,9 +13,11 @@ import re
 
 import pytest
 
+from nodeagent.agent.features.volume_backups import backup_command, identity
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.machine.volumes.listings import ListedContainer
+from nodeagent.shared.reports.backup_list import BackupListing
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.agent.operations.restore.moving_cluster import NODES, MovingCluster
 from tests.unit.branches import Killed
@@ -377,3 +379,43 @@ def test_a_move_onto_the_volume_of_a_stopped_container_changes_nothing(cluster, 
     with pytest.raises(RefusedError, match=f"container old uses {NAMES[0]}"):
         cluster.type("nodeagent move demo db worker22")
     assert (cluster.service, cluster.task_node) == (before, "worker21")
+
+
+def listed_as_lost_without(cluster, node):
+    """Remove a node, and return the volumes that `backup` then lists as lost."""
+    node_id = cluster.nodes[node].id
+    cluster.world.machines[node].lose_power()
+    cluster.server.engine.swarm_remove_node(node_id)
+    cluster.rounds()
+    empty = BackupListing("", [], [], {})
+    listing = backup_command.add_to(empty, cluster.server.spec, cluster.hosts[NODES[0]])
+    return [each.name for each in listing.stored_volumes if each.is_lost]
+
+
+@pytest.mark.parametrize(
+    ("has_service", "lost"), [(False, NAMES[1:]), (True, NAMES)], ids=["on purpose", "by mistake"]
+)
+def test_a_deleted_volume_is_lost_only_after_a_mistake(cluster, monkeypatch, has_service, lost):
+    monkeypatch.setattr(identity, "read", lambda *_: "1.1")
+    cluster.back_up()
+    if has_service:
+        spec = with_constraints(cluster.service, ["node.hostname==none"])
+        cluster.service = SwarmService(cluster.service.data | {"Spec": spec})
+    else:
+        cluster.service = service("db")
+    cluster.stop_task()
+    cluster.engines["worker21"].remove_volume(NAMES[0])
+    cluster.rounds()
+    assert listed_as_lost_without(cluster, "worker21") == list(lost)
+
+
+def test_a_removed_nodes_copy_is_not_listed_if_the_live_one_is_elsewhere(cluster):
+    cluster.back_up()
+    cluster.service = service("db")
+    cluster.stop_task()
+    cluster.rounds()
+    labels = cluster.nodes["worker21"].labels
+    cluster.server.engine.swarm_update_node(cluster.nodes["worker22"].id, labels=labels)
+    cluster.server.engine.swarm_update_node(cluster.nodes["worker21"].id, labels={})
+    cluster.rounds()
+    assert listed_as_lost_without(cluster, "worker21") == []
