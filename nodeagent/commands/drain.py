@@ -39,7 +39,8 @@ def add_to(commands: Any) -> None:
         "--force",
         action="store_true",
         help=(
-            "drain the node even if a service has data on it, or a replacement task does not start"
+            "drain the node even if a service has data on it, a job runs, or a replacement task "
+            "does not start"
         ),
     )
     parser.add_argument(

@@ -44,7 +44,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="leave even if a service has data on this node, or a replacement task does not start",
+        help="leave even if a service has data here, a job runs, or a new task does not start",
     )
     parser.add_argument(
         "--drop-swarm",

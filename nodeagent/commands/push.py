@@ -34,7 +34,10 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
     about = f"wait at most S seconds for each node to be ready (default: {PUSH_TIMEOUT_S:.0f})"
     parser.add_argument("--timeout", type=seconds, metavar="S", default=PUSH_TIMEOUT_S, help=about)
-    about = "continue even if a service could start without its data, or backups would be deleted"
+    about = (
+        "continue even if a service could start without its data, a job runs, or backups would be "
+        "deleted"
+    )
     parser.add_argument("--force", action="store_true", help=about)
 
 

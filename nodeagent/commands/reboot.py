@@ -21,7 +21,7 @@ def add_to(commands: Any) -> None:
     about = "the nodes to reboot, as named in machines.txt (default: all)"
     parser.add_argument("nodes", nargs="*", default=[], metavar="NODE", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    about = "continue even if a service could start without its data, or a drain fails"
+    about = "continue even if a service could start without its data, a job runs, or a drain fails"
     parser.add_argument("--force", action="store_true", help=about)
     about = f"wait at most S seconds for each node to be ready again (default: {TIMEOUT_S:g})"
     parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)

@@ -8,7 +8,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError, own_line
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.maintenance import wait_until_unused
+from nodeagent.laptop.maintenance import NodeUses
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_command
 from nodeagent.laptop.ssh.consul import RemoteConsul
@@ -36,7 +36,7 @@ def drain_node(
     listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
     node = _node_name(cluster, state, name, may_be_gone=is_back or is_forced)
     if not is_back:
-        wait_until_unused(RemoteConsul(cluster, [server]), node, timeout_s, is_forced=is_forced)
+        NodeUses(RemoteConsul(cluster, [server]), is_forced).wait(node, timeout_s)
     if listed and not (is_back or is_forced):  # 0.6.0 would overlook anonymous volumes
         _check_data(cluster, server, listed[0])
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]

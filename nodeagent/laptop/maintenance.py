@@ -7,7 +7,7 @@ must have exited.
 
 A node that a move or a restore is using stays in service (shared/volumes/locks.py). These may in
 turn wait for the maintenance lock or for the end of a drain, so a command gives up both while it
-waits for them.
+waits for them. It likewise waits for a job that depends on the node (shared/jobs.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
@@ -46,7 +46,8 @@ from nodeagent.machine.process import threads
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.disruption import Disruption
+from nodeagent.shared.disruption import ENDS_TASKS, Disruption
+from nodeagent.shared.jobs import RunningJob, running_jobs
 from nodeagent.shared.maintenance_lock import UPDATE, Holder, MaintenanceLock, command_to_finish
 from nodeagent.shared.records.drain_records import MANUAL, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
@@ -107,6 +108,10 @@ class Outage:
         """Its name in the cluster."""
         return short_hostname(self.state.hostname or self.machine.name)
 
+    @property
+    def ends_tasks(self) -> bool:
+        return any(each in ENDS_TASKS for each in self.disruptions)
+
 
 @frozen_dataclass
 class _AwaitedServices:
@@ -117,46 +122,70 @@ class _AwaitedServices:
     at: float
 
 
-class _NodeInUse(RefusedError):
-    """A move or a restore is using the node."""
+class _Use(NamedTuple):
+    """What is using a node, and how to go ahead without waiting for it."""
 
-    def __init__(self, node: str, use: str) -> None:
+    description: str
+    advice: str
+
+
+class _NodeInUse(RefusedError):
+    """A move, a restore or a job is using the node."""
+
+    def __init__(self, node: str, use: _Use) -> None:
         super().__init__(
-            f"{node} was not changed, because {use}: run this again when that has ended. {IF_STUCK}"
+            f"{node} was not changed, because {use.description}: run this again when that has "
+            f"ended. {use.advice}"
         )
 
 
-def wait_until_unused(
-    consul: RemoteConsul, node: str, timeout_s: float, *, is_forced: bool
-) -> None:
-    """Wait until no move or restore is using a node; raises RefusedError after the timeout.
+@dataclass
+class NodeUses:
+    """Finds the moves, restores and jobs for which a command has to wait."""
 
-    It returns if Consul does not answer, and takes no lock, so it does not replace a later check.
-    """
-    cluster, shown = consul.cluster, ""
-    for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
-        try:
-            use = _describe_use(
-                consul if shown else replace(consul, patience_s=0), node, is_forced=is_forced
-            )
-        except HostError:
-            return
-        if not use:
-            return
-        if use != shown:
-            cluster.say(f"Waiting, because {use}. {IF_STUCK}")
-        shown = use
-    raise _NodeInUse(node, shown)
+    consul: RemoteConsul
+    is_forced: bool  # only running moves and restores count, and not those without a command
+    _reported: set[RunningJob] = field(default_factory=set, init=False)
 
+    def wait(self, node: str, timeout_s: float, *, ends_tasks: bool = True) -> None:
+        """Wait until nothing is using a node; raises RefusedError after the timeout.
 
-def _describe_use(consul: RemoteConsul, node: str, *, is_forced: bool) -> str:
-    """Say which move or restore is using a node; "" for none. Raises HostError.
+        It returns if Consul does not answer, and takes no lock, so a later check is still needed.
+        """
+        cluster, shown = self.consul.cluster, None
+        for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
+            try:
+                use = self.find(node, ends_tasks=ends_tasks, is_patient=shown is not None)
+            except HostError:
+                return
+            if use is None:
+                return
+            if use != shown:
+                cluster.say(f"Waiting, because {use.description}. {use.advice}")
+            shown = use
+        assert shown is not None
+        raise _NodeInUse(node, shown)
 
-    With `is_forced`, only running commands count, and not what the agents continue without one.
-    """
-    keys = keys_of(consul.cluster.directory.cluster_name())
-    prefixes = (keys.data_locks,) if is_forced else locks.prefixes_of_users(keys)
-    return locks.nodes_in_use(keys, consul.get(*prefixes)).get(node, "")
+    def find(self, node: str, *, ends_tasks: bool, is_patient: bool = True) -> _Use | None:
+        """Raises HostError. A job that `is_forced` overrides is reported, once."""
+        consul = self.consul if is_patient else replace(self.consul, patience_s=0)
+        keys = keys_of(consul.cluster.directory.cluster_name())
+        prefixes = (keys.data_locks,) if self.is_forced else locks.prefixes_of_users(keys)
+        if description := locks.nodes_in_use(keys, consul.get(*prefixes)).get(node):
+            return _Use(description, IF_STUCK)
+        job = self._running_job(node) if ends_tasks else None
+        if job and not self.is_forced:
+            return _Use(str(job), "To interrupt it, add --force.")
+        if job and job not in self._reported:
+            self._reported.add(job)
+            consul.cluster.say(f"Warning: {job}. --force interrupts it, and it is not repeated.")
+        return None
+
+    def _running_job(self, node: str) -> RunningJob | None:
+        with contextlib.suppress(HostError):  # the change may be what repairs the Swarm
+            listing, _ = RemoteServices(self.consul.cluster, self.consul.servers).read(timeout_s=0)
+            return running_jobs(listing).get(node)
+        return None
 
 
 @dataclass
@@ -187,6 +216,10 @@ class Maintenance:
         return RemoteServices(self.cluster, self._servers)
 
     @shared_property
+    def uses(self) -> NodeUses:
+        return NodeUses(self.consul, self.is_forced)
+
+    @shared_property
     def keys(self) -> KvKeys:
         return keys_of(self.cluster.directory.cluster_name())
 
@@ -200,7 +233,7 @@ class Maintenance:
         """
         # A drain that an earlier command has left may be what a restore is waiting for.
         if outage.disruptions and not outage.state.is_drained_by_push:
-            self.wait_until_unused(outage.node)
+            self.uses.wait(outage.node, self.timeout_s, ends_tasks=outage.ends_tasks)
         with threads.repeating(self._renew_lock, RENEW_INTERVAL_S):
             for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
                 try:
@@ -209,10 +242,7 @@ class Maintenance:
                 except _NodeInUse:  # the drain has ended, and the lock is released
                     if waited_s >= self.timeout_s:
                         raise
-                self.wait_until_unused(outage.node)
-
-    def wait_until_unused(self, node: str) -> None:
-        wait_until_unused(self.consul, node, self.timeout_s, is_forced=self.is_forced)
+                self.uses.wait(outage.node, self.timeout_s, ends_tasks=outage.ends_tasks)
 
     def _attempt(
         self, outage: Outage, act: Callable[[], None], prepare: Callable[[], None]
@@ -404,13 +434,14 @@ class Maintenance:
         outage.check()
 
     def _check_unused(self, outage: Outage) -> None:
-        """Raise _NodeInUse if a move or a restore is using the node, although we hold the lock."""
+        """Raise _NodeInUse if anything is using the node, although we hold the lock."""
         if not (self._session and outage.disruptions):
             return
         for _ in polling.attempts(self.cluster.clock, interval_s=POLL_S, timeout_s=BRIEF_USE_S):
-            use = _describe_use(self.consul, outage.node, is_forced=self.is_forced)
-            if not use:
+            use = self.uses.find(outage.node, ends_tasks=outage.ends_tasks)
+            if use is None:
                 return
+        assert use is not None
         raise _NodeInUse(outage.node, use)
 
     def _wait_until_allowed(self, outage: Outage) -> None:

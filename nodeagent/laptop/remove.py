@@ -266,7 +266,7 @@ class _Removal:
         if self.machine not in self.states or not self.states[self.machine].is_node:
             return
         if not self.request.is_plan:
-            self._maintenance.wait_until_unused(self._node)
+            self._maintenance.uses.wait(self._node, PUSH_TIMEOUT_S)
         self._check_data()
         disruption.check(self.cluster, [(self.machine, "leave")], is_forced=self.request.is_forced)
 

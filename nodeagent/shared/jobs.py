@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import LogFilter
 from nodeagent.machine.model import JsonObject
@@ -25,6 +27,7 @@ from nodeagent.shared.records.job_records import JobLog, JobResult
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.shared.service_state import job_result, may_complete
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes.mounts import local_mounts
 
 MAX_RESTARTS = 3  # of a job whose restart policy sets no limit
 LOG_LINES = 100  # to read of each task
@@ -36,6 +39,41 @@ _UPDATE_CONFIG = {"Parallelism": 0, "FailureAction": "continue", "Order": "stop-
 
 #: Returns the last LOG_LINES of a task's log with their timestamps; "" if it cannot be read.
 LogReader = Callable[[SwarmTask], str]
+
+
+@frozen_dataclass
+class RunningJob:
+    """A job that would be cut short if a node's tasks were stopped now."""
+
+    name: str
+    node: str
+    needed_service: str = ""  # on that node, if the job itself runs on another
+
+    def __str__(self) -> str:
+        if self.needed_service:
+            return one_line(
+                f"the job {self.name} may be using {self.needed_service} on {self.node}"
+            )
+        return one_line(f"the job {self.name} is running on {self.node}")
+
+
+def running_jobs(swarm: SwarmListing) -> dict[str, RunningJob]:
+    """Return a job for each node that one depends on, by the node's name. `exec --new` counts too.
+
+    Nothing repeats an interrupted job, and a migration may be left half done. That also happens if
+    its database stops, so a job depends on the nodes of its stack's services with data.
+    """
+    found: dict[str, RunningJob] = {}
+    for job in (each for each in swarm.services if each.is_job or each.is_one_off):
+        # A task with the desired state `ready` is only waiting for its restart.
+        tasks = [it for it in swarm.tasks_of(job) if it.is_active and it.desired_state != "ready"]
+        nodes = [swarm.node_of(task).name for task in tasks if task.node_id in swarm.ready_ids]
+        found |= {node: RunningJob(job.name, node) for node in nodes}
+        for service in swarm.services if nodes and job.stack else ():
+            if service.stack == job.stack and not service.is_job and local_mounts(service):
+                for node in swarm.nodes_of(service):
+                    found.setdefault(node.name, RunningJob(job.name, node.name, service.name))
+    return found
 
 
 def log_lines(log: str) -> list[str]:

@@ -56,6 +56,7 @@ from nodeagent.shared.disruption import (
     objection,
     reported_anonymous,
 )
+from nodeagent.shared.jobs import running_jobs
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import MissingVolume
@@ -193,6 +194,14 @@ def own_data_work(spec: NodeSpec, host: Host) -> str:
         if report.restores.get(restore.id, RestoreResult()).state != "failed":
             names = [volume.name for volume in restore.volumes]
             return describe_use(node, names, is_move=restore.is_move or restore.is_precopy)
+    return ""
+
+
+def own_running_job(host: Host, engine: EngineInfo) -> str:
+    """Describe the job that needs this manager; "" for none. A worker relies on its drain."""
+    if engine.swarm.is_manager:
+        with contextlib.suppress(HostError):  # the restart may be what repairs the Swarm
+            return str(running_jobs(SwarmListing.read(host)).get(host.network.hostname(), ""))
     return ""
 
 

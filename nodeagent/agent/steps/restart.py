@@ -79,7 +79,7 @@ class RestartState:
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: MaintenanceLock
     objection: Objection | None = None  # to the restart or reboot that is due
-    data_work: str = ""  # the move or restore that is using this node, while a restart is due
+    data_work: str = ""  # the move, restore or job that is using this node, while a restart is due
     needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
     is_going_down: bool = False  # the reboot has been requested
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
@@ -100,7 +100,7 @@ class RestartState:
 
     @property
     def waits_for_data_work(self) -> bool:
-        """Whether a move or a restore goes first.
+        """Whether a move, a restore or a job goes first.
 
         It may depend on a repair. A command that holds the lock for this node has checked already.
         """
@@ -144,11 +144,10 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         state = replace(state, drain=_observe_drain(spec, host, state))
     if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
         return state
-    return replace(
-        state,
-        objection=disruption.own_objection(spec, host, state.disruption),
-        data_work=disruption.own_data_work(spec, host) if info is not None else "",
-    )
+    if info is not None:
+        work = disruption.own_data_work(spec, host) or disruption.own_running_job(host, info)
+        state = replace(state, data_work=work)
+    return replace(state, objection=disruption.own_objection(spec, host, state.disruption))
 
 
 def _observe_drain(spec: NodeSpec, host: Host, state: RestartState) -> OwnDrain:

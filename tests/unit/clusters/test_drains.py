@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from nodeagent.agent.features.drain.shutdown import (
 )
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
+from nodeagent.machine.swarm.services import JOB_LABEL, STACK_LABEL
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Grant, GrantedSave, VolumeRestore, WantedVolume
@@ -396,3 +398,53 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.rounds(6, seconds=moves.NODE_CHANGE_DELAY_S)
     assert shop.messages["drain"] == "tasks will be spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}
+
+
+def start_migration(shop: Shop, node: str) -> None:
+    """The stack's database is on server12, and its web server, without data, on server13."""
+    stack = {STACK_LABEL: "shop"}
+    database = {**shop.only_on("server12"), **mounted(Type="volume", Source="db")["TaskTemplate"]}
+    shop.create("db", "server12", Labels=stack, TaskTemplate=database)
+    shop.create("web", "server13", Labels=stack)
+    shop.create("migrate", node, Labels={**stack, JOB_LABEL: "true"})
+
+
+@pytest.mark.parametrize(
+    ("node", "reason", "is_forced", "cause"),
+    [
+        ("worker21", drain_records.MANUAL, False, "is running on worker21"),
+        ("worker21", drain_records.LEAVE, False, "is running on worker21"),
+        ("worker21", drain_records.OPTIONS, True, "is running on worker21"),
+        ("server12", drain_records.MANUAL, False, "may be using db on server12"),
+    ],
+)
+def test_a_drain_waits_for_a_job(node: str, reason: str, is_forced: bool, cause: str) -> None:
+    shop = Shop()
+    start_migration(shop, "worker21")
+    shop.drainer(node).request_drain(reason, 300, is_forced=is_forced)
+    shop.rounds(seconds=60)
+    assert shop.nodes[node].availability == "pause"
+    assert (shop.task_nodes("migrate"), shop.task_nodes("db")) == (["worker21"], ["server12"])
+    assert f"because the job migrate {cause}; to interrupt it" in shop.messages["drain"]
+    [task] = shop.orchestrator.wanted("migrate")
+    shop.orchestrator.tasks[task.id] = replace(task, state="complete", is_wanted=False)
+    shop.until(lambda: shop.nodes[node].availability == "drain")
+
+
+@pytest.mark.parametrize(
+    ("node", "reason", "is_forced", "is_interrupted"),
+    [
+        ("worker21", drain_records.MANUAL, True, True),
+        ("worker21", drain_records.SHUTDOWN, False, True),
+        ("server13", drain_records.MANUAL, False, False),
+    ],
+)
+def test_a_drain_that_does_not_wait_names_the_job_that_it_interrupts(
+    node: str, reason: str, is_forced: bool, is_interrupted: bool
+) -> None:
+    shop = Shop()
+    start_migration(shop, "worker21")
+    drainer = shop.drainer(node)
+    request = drainer.request_drain(reason, 300, is_forced=is_forced)
+    status = drainer.wait_for_drain(request, lambda _: None)
+    assert (status.state, "migrate" in status.message) == ("done", is_interrupted)

@@ -163,15 +163,17 @@ class Service:
     has_data: bool = True
     is_pinned: bool = False
     stack: str = ""
+    is_job: bool = False
     template: dict[str, Any] | None = field(default=None, compare=False)  # as `deploy` has sent it
 
     def api_entry(self) -> dict[str, Any]:
         mounts = [{"Type": "volume", "Source": self.name}] if self.has_data else []
         constraints = [f"node.hostname=={self.node}"] if self.is_pinned else []
         template = {"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": constraints}}
+        labels = {"com.docker.stack.namespace": self.stack} if self.stack else {}
         content = {
             "Name": self.name,
-            "Labels": {"com.docker.stack.namespace": self.stack} if self.stack else {},
+            "Labels": labels | ({"nodeagent.job": "true"} if self.is_job else {}),
             "Mode": {"Replicated": {"Replicas": 1}},
             "TaskTemplate": self.template or template,
         }

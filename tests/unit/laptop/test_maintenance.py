@@ -115,6 +115,45 @@ def test_force_passes_a_stuck_restore_but_not_a_running_command(
     assert was_taken_down(laptop["birch"])
 
 
+@pytest.mark.parametrize("command", [*COMMANDS, "drain birch"])
+def test_only_force_interrupts_a_job_and_it_warns(laptop: Laptop, command: str) -> None:
+    laptop.model.services.append(Service("migrate", "birch", has_data=False, is_job=True))
+    said = typed(command, Exit.BLOCKED)
+    assert "Waiting, because the job migrate is running on birch. To interrupt it, add" in said
+    assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (False, False)
+    assert "Warning: the job migrate is running on birch." in typed(f"{command} --force")
+    assert was_taken_down(laptop["birch"])
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("begins", ["before", "during the drain"])
+def test_a_node_is_taken_down_once_its_job_has_ended(
+    laptop: Laptop, clock: FakeClock, command: str, begins: str
+) -> None:
+    job = Service("migrate", "birch", has_data=False, is_pinned=True, is_job=True)
+    services, waits = laptop.model.services, itertools.count()
+
+    def end_job_later() -> None:
+        if job in services:
+            assert not was_taken_down(laptop["birch"])
+            if not is_held(laptop) and next(waits) == 3:
+                services.remove(job)
+
+    clock.on_wait = end_job_later
+    if begins == "before":
+        services.append(job)
+    else:
+        at_script(laptop, maintenance.DRAIN_SCRIPT, lambda: services.append(job))
+    assert "Waiting, because the job migrate" in typed(command)
+    assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (True, False)
+
+
+def test_a_push_that_stops_no_task_does_not_wait_for_a_job(laptop: Laptop) -> None:
+    laptop.write("labels: {disk: ssd}\n", "nodes/birch.yaml")
+    laptop.model.services.append(Service("migrate", "birch", has_data=False, is_job=True))
+    assert "migrate" not in typed("push")
+
+
 def test_a_restore_that_needs_the_end_of_an_earlier_drain_gets_it(
     laptop: Laptop, clock: FakeClock
 ) -> None:

@@ -3,7 +3,7 @@
 A node is drained if it has a `DrainRequest` or holds the update slot. A drain has three phases: the
 node is paused, so that it keeps its tasks but receives no new ones; tasks move; and only then is
 the node drained. Only the tasks of start-first services that run nowhere else are moved first. All
-others are left to the Swarm's own drain.
+others are left to the Swarm's own drain. The node stays paused while a job depends on it.
 
 This module decides what happens to the node, and `moves.py` what happens to each service. All
 progress is stored in the node's labels and in Consul, so another server can take over.
@@ -56,6 +56,7 @@ from nodeagent.shared.disruption import (
     reported_anonymous,
 )
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.jobs import RunningJob, running_jobs
 from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
@@ -93,6 +94,7 @@ class DrainState:
     workloads: Sequence[Workload] = ()
     local_data: Sequence[LocalData] = ()
     data_warnings: Sequence[str] = ()
+    jobs: Mapping[str, RunningJob] = field(default_factory=dict)  # see `running_jobs`
     are_tasks_listed: bool = False  # tasks are listed only if there may be something to do
     attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
@@ -148,6 +150,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
             *_describe_left_data(movable, tasks, cluster.swarm, shared),
             *(risk.message for risk in risks),
         ],
+        jobs=running_jobs(swarm) if has_work else {},
         are_tasks_listed=are_tasks_listed,
         attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
         now=now,
@@ -357,6 +360,7 @@ def _collect_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) ->
                     is_attached,
                     local_data,
                     uses.get(entry.name, ""),
+                    state.jobs.get(entry.name),
                 )
             )
     return drains
@@ -447,7 +451,8 @@ def _end_pause(drain: moves.Drain, cordon: Cordon) -> Iterator[Change]:
     """Drain a paused node once its services have moved, or let it keep its tasks."""
     node = drain.node
     availability = drain.final_availability
-    if availability == cordon.availability or (drain.awaited_services and not drain.is_stopped):
+    is_waiting = drain.awaited_services or drain.waits_for_job
+    if availability == cordon.availability or (is_waiting and not drain.is_stopped):
         return
     reason = f"keep the tasks on {node.name}: {cordon.problem or 'it is only rebooted'}"
     if availability == "drain":
@@ -508,6 +513,8 @@ def _with_unmovable_services(
         elif failure := _move_failure(drain, workload):
             unmovable[workload.name] = failure
             problem = problem or f"{workload.name} cannot move: {failure}"
+    if drain.job and drain.is_paused and not drain.waits_for_job:
+        unmovable[drain.job.name] = "it is a job, which this drain may have interrupted"
     return replace(cordon, unmovable=unmovable, problem=problem)
 
 
@@ -551,6 +558,10 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
     if awaited := drain.awaited_services or awaited:
         names = join_first([workload.name for workload in awaited], _MAX_NAMES)
         return DrainStatus(cordon.id, "moving", f"waiting for the new tasks of {names}")
+    if drain.waits_for_job:
+        force = shell_command("sudo", "nodeagent", "drain", "--force", node.name)
+        message = f"waiting for {node.name}, because {drain.job}; to interrupt it: {force}"
+        return DrainStatus(cordon.id, "moving", message)
     stopping = [each.name for each in drain.workloads if _has_task_stopping_on(each, node)]
     if stopping and node.state == swarm_nodes.READY:
         names = join_first(stopping, _MAX_NAMES)

@@ -31,10 +31,12 @@ from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import Objection, drain_objection
+from nodeagent.shared.jobs import RunningJob
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MOVE_TIMEOUT_S,
     REBOOT,
+    SHUTDOWN_REASONS,
     UPDATE,
     Cordon,
     DrainRequest,
@@ -60,6 +62,7 @@ class Drain:
     has_attachments: bool  # a standalone container on it is on an overlay network
     local_data: Sequence[LocalData]  # of this node
     use: str = ""  # which move or restore is using the node
+    job: RunningJob | None = None
 
     @cached_property
     def cordon(self) -> Cordon | None:
@@ -85,6 +88,17 @@ class Drain:
         if self.request is None or self.request.reason == UPDATE or self.is_forced:
             return False
         return bool(self.use) and self.node.availability != "drain"
+
+    @property
+    def waits_for_job(self) -> bool:
+        """Whether the node stays paused, so that a job can end and no further one starts there.
+
+        A shutdown cannot wait. Of the forced drains, only the user's own interrupts a job.
+        """
+        request = self.request
+        if not (self.job and request and self.is_paused) or request.reason in SHUTDOWN_REASONS:
+            return False
+        return not request.is_forced or request.is_for_restart or request.reason == UPDATE
 
     @property
     def cause(self) -> str:

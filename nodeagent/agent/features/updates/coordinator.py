@@ -5,7 +5,7 @@ follows from the state in Consul and in the Swarm, so another server can take ov
 
 No node gets the slot while another node is down, so an update never takes a second node out of
 service. A node whose services could lose their data is skipped, and reports that in its status.
-A node that a move or a restore is using is skipped until that has ended.
+A node that a move, a restore or a job is using is skipped until that has ended.
 
 A slot goes through these phases:
 
@@ -37,6 +37,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption, swarm_nodes
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.jobs import running_jobs
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.drain_records import UPDATE, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -71,7 +72,7 @@ class RollingUpdateState:
     tasks: int = 0  # left on the node that has the slot
     missing_tasks: int = 0  # of all the Swarm's services
     services: Mapping[str, ServiceState] = field(default_factory=dict)  # by their ids
-    in_use: Mapping[str, str] = field(default_factory=dict)  # see `nodes_in_use`
+    in_use: Mapping[str, str] = field(default_factory=dict)  # `nodes_in_use` and `running_jobs`
     local_data: tuple[LocalData, ...] = ()  # only while a node holds the slot, or is due for it
 
     @property
@@ -122,10 +123,13 @@ def observe_cluster(
     if is_classic or not (state.slot.node or _due_nodes(spec, state)):
         return state
     entry = state.slot_node_entry
-    if state.slot.phase in ("", "return"):
+    if state.slot.phase in ("", "drain", "return"):
+        swarm = SwarmListing.read(host)
         returned_by = {entry.id: state.slot.returned_at} if entry else {}
-        services = states_of(SwarmListing.read(host), state.now, returned_by)
-        state = replace(state, services=services)
+        services = states_of(swarm, state.now, returned_by)
+        stopping = {node for node, report in reports.items() if report.stops_containers}
+        jobs = {node: str(job) for node, job in running_jobs(swarm).items() if node in stopping}
+        state = replace(state, services=services, in_use={**jobs, **state.in_use})
     return replace(
         state,
         tasks=host.engine.swarm_active_task_count(entry.id) if entry else 0,
@@ -218,7 +222,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
 
 
 def _next_node(spec: NodeSpec, state: RollingUpdateState) -> str:
-    """Return the first due node that no move or restore is using; else the first due node."""
+    """Return the first due node that is not in use; else the first due node."""
     return min(_due_nodes(spec, state), key=lambda node: node in state.in_use)
 
 

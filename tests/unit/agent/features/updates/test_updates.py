@@ -413,6 +413,22 @@ def test_a_node_that_a_move_is_using_is_updated_afterwards() -> None:
     assert run_until_updated(world) == ["worker21"]
 
 
+def test_a_node_that_runs_a_job_is_updated_afterwards() -> None:
+    world = updated_cluster(CLOSED)
+    make_due(world, ENGINE)
+    server, [swarm] = world.machines["server11"], world.swarms.values()
+    [worker] = [node.id for node in server.engine.swarm_nodes() if node.name == "worker21"]
+    swarm.orchestrator.create("migrate", [worker], Labels={"nodeagent.job": "true"})
+    request_updates(server)
+    for _ in rounds(world):
+        assert slot(world).node != "worker21"
+    message = "updates are waiting, because the job migrate is running on worker21"
+    assert what_update_prints(world) == message
+    swarm.orchestrator.services.clear()
+    swarm.orchestrator.tasks.clear()
+    assert run_until_updated(world) == ["worker21"]
+
+
 def test_the_slot_is_not_taken_if_a_move_has_begun_since_the_round_looked() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)

@@ -257,6 +257,18 @@ def test_a_restart_gives_way_to_a_restore_unless_that_fails(name: str) -> None:
     assert apply_plan() == TAKE
 
 
+def test_a_servers_restart_waits_for_its_job() -> None:
+    world = ready_cluster()
+    machine, [swarm] = world.machines["server12"], world.swarms.values()
+    [own] = [node.id for node in machine.engine.swarm_nodes() if node.name == "server12"]
+    swarm.orchestrator.create("migrate", [own], Labels={"nodeagent.job": "true"})
+    machine.clock.t += 1
+    pending = PendingAction("restart", machine.clock.monotonic())
+    machine.files.texts[paths.ENGINE_RESTART_PENDING] = pending.dump()
+    [line] = plan_lines(restart.diff(machine.spec, restart.observe(machine.spec, machine.host)))
+    assert line.endswith("which is postponed: the job migrate is running on server12")
+
+
 def test_an_engine_with_a_stale_error_is_restarted_once() -> None:
     world = ready_cluster()
     server = world.machines["server12"]
