@@ -65,6 +65,7 @@ REBOOT_REQUIRED = Path("/run/reboot-required")  # Debian's and Ubuntu's packages
 # The user's Docker Engine
 
 DAEMON_JSON = Path("/etc/docker/daemon.json")
+DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 ENGINE_KEY = Path("/etc/docker/key.json")  # an Engine before 23.0 has its id from this key
 ENGINE_TLS = Path("/etc/nodeagent/engine-tls")  # for the ports of the Engine and classic Swarm
 ENGINE_AUTHORITIES = ENGINE_TLS / "ca.pem"
@@ -74,6 +75,7 @@ ENGINE_ENVIRONMENT = Path("/etc/nodeagent/engine.env")  # dockerd's token for Co
 # systemd units and drop-ins
 
 UNITS = Path("/etc/systemd/system")
+RUNTIME_UNITS = Path("/run/systemd/system")  # exists if systemd has booted this machine
 ENGINE_DROP_IN = UNITS / "docker.service.d" / "nodeagent.conf"
 ENGINE_PORT_SOCKET = UNITS / "nodeagent-engine-port.socket"
 SYSTEM_ENGINE_AT_BOOT = UNITS / "multi-user.target.wants" / "nodeagent-engine.service"

@@ -35,7 +35,6 @@ Options = dict[str, Any]  # by their keys in daemon.json
 FlagValues = Mapping[str, Sequence[str]]  # all values of each flag, by its key in daemon.json
 Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
-DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
 # These say where the Engine's data is: see agent/steps/engine.py.
 STORAGE_OPTIONS = ("data-root", "storage-driver")
@@ -236,7 +235,7 @@ def data_root(text: str | None, command: Command) -> Path:
         root = options.get("data-root") or options.get("graph")
         if isinstance(root, str) and root.startswith("/"):
             return Path(root)
-    return DEFAULT_DATA_ROOT
+    return paths.DEFAULT_DATA_ROOT
 
 
 def has_cluster_store(text: str | None) -> bool:

@@ -38,6 +38,26 @@ def swarm_directory(host: Host) -> Path:
     return data_root(host) / "swarm"
 
 
+def has_membership(host: Host, directory: Path) -> bool:
+    """Whether an Engine that starts with this directory is in a Swarm.
+
+    It discards a membership without a certificate (moby daemon/cluster, `loadPersistentState`).
+    """
+    names = (MEMBERSHIP_FILE, "certificates/swarm-node.crt")
+    return all(host.files.exists(directory / name) for name in names)
+
+
+def has_left_state_behind(host: Host) -> bool:
+    """Whether the data-root was changed without its data, and the default one is a manager's.
+
+    A data-root that was copied has the same Engine id, and its original is outdated.
+    """
+    default = paths.DEFAULT_DATA_ROOT
+    if not has_membership(host, default / "swarm") or not host.files.names(default / "swarm/raft"):
+        return False
+    return host.files.read(default / "engine-id") != host.files.read(data_root(host) / "engine-id")
+
+
 def refuse_last_copy(host: Host, other_manager: str = "") -> None:
     """Raise HostError if the Engine's Swarm would be lost without this node's state."""
     if is_last_copy(host, other_manager):

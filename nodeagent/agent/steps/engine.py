@@ -51,6 +51,7 @@ from nodeagent.agent.steps.engine_state import (
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker import dockerd
+from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.shared.reason_codes import ReasonCode
@@ -183,6 +184,8 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
     """
     if state.record is None:
         return done("the Engine has no options from nodeagent")
+    if state.other_engine is not None:
+        return _block_on_other_engine(state.other_engine)
     try:
         record = EngineOptionsRecord.parse(state.record)
         file_options = state.file_options
@@ -625,6 +628,8 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
 
 def _block_if_unusable(state: EngineState) -> Plan | None:
     """Block if this machine has no Engine that nodeagent can configure; else return None."""
+    if state.other_engine is not None:
+        return _block_on_other_engine(state.other_engine)
     if state.unit.load == "masked":
         fix = units.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
         return block("docker.service is masked", fix=fix, effect="safe")
@@ -642,6 +647,10 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
             effect="restarts",
         )
     return None
+
+
+def _block_on_other_engine(error: OtherEngineError) -> Plan:
+    return block(error.cause, fix=error.fix, effect="restarts-engine")
 
 
 def _block_if_too_old(state: EngineState) -> Plan | None:

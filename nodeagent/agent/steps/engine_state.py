@@ -20,6 +20,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd import NETWORK_DB
+from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.machine.model import DiskMount, EngineInfo, LogSettings, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
@@ -134,6 +135,7 @@ class EngineState:
     store_missed: bool = False  # the Engine has started without its cluster store
     confirmed_run: str = ""  # see `engine.run_digest`; "" before a file of ours ran
     query_error: str = ""  # why it does not answer, although its unit is active
+    other_engine: OtherEngineError | None = None  # answers at its socket
     mtus: mtu.Mtus = mtu.Mtus()
     has_snap: bool = False  # the docker snap, from Ubuntu's installer, has files of its own
     storage: StorageState = StorageState()
@@ -264,6 +266,8 @@ def _with_engine_info(state: EngineState, host: Host) -> EngineState:
     try:
         info = host.engine.info()
     except HostError as error:
+        if isinstance(error.__cause__, OtherEngineError):
+            return replace(state, other_engine=error.__cause__)
         if not state.is_start_overdue:  # an Engine that hangs with new options is rolled back
             raise
         return replace(state, query_error=str(error))

@@ -230,6 +230,13 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
 
 def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:
     """Return the plan for an Engine that cannot be in any Swarm in its present state, or None."""
+    if state.unloaded_membership is not None:  # to initialise or to join would overwrite it
+        return block(
+            f"the Engine is in no Swarm, but {state.unloaded_membership} contains a membership, "
+            "which it loads only when it starts",
+            fix=_RESTART_ENGINE,
+            effect="restarts-engine",
+        )
     if f"{_manager_endpoint(state.address)}: bind: cannot assign" in swarm.error:
         # The Engine never retries. Some machines get their private network late in the boot.
         reason = f"it started before {state.address} was there"
@@ -427,6 +434,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
         return block(
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
             fix=f"on a manager: {shell_command('docker', 'node', 'demote', swarm.node_id)}",
+            code="worker-is-manager",
         )
     keys = KvKeys(spec.key_prefix)
     key = keys.server_swarm_id(state.node)
@@ -492,6 +500,13 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
         return block(
             f"Swarm {record.swarm_id} has no manager, and its state is in {paths.RECOVERY_COPIES}",
             fix=f"on your computer: {laptop_command(spec.cluster)}",
+            effect="restarts-engine",
+        )
+    if not managers and state.has_left_state_behind:
+        return block(
+            f"Swarm {record.swarm_id} has no manager: the Engine has a new data-root, and its "
+            f"state is still in {paths.DEFAULT_DATA_ROOT}",
+            fix=f"set data-root back to {paths.DEFAULT_DATA_ROOT}; then {_RESTART_ENGINE}",
             effect="restarts-engine",
         )
     if not managers and spec.servers == 1:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
+from pathlib import Path
 
 from nodeagent.agent.converge import swarm_copies
 from nodeagent.agent.steps import manager_copy, mtu, saved_labels
@@ -63,6 +64,9 @@ class NativeState:
     pool: str = ""  # for the networks of a new Swarm; "": the Engine's default
     adoption: Adoption | None = None
 
+    # Only if the Engine is in no Swarm:
+    unloaded_membership: Path | None = None  # on the disk; the Engine reads it only when it starts
+    has_left_state_behind: bool = False  # in the default data-root
     # Only if this machine's address is not the one that its Engine advertises:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
     # Only while this server has a new Swarm to itself:
@@ -133,6 +137,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if engine is None or swarm is None:
         return state
     state = replace(state, copy=manager_copy.observe(spec, host, engine, state.entries))
+    state = _with_state_on_disk(host, state, swarm)
     if state.was_renewal_started:
         state = replace(state, is_renewing=host.systemd.unit(paths.RENEWAL_UNIT).is_active)
     if spec.is_server and (swarm.error or swarm.state == "pending"):
@@ -164,6 +169,16 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if state.is_active_manager and state.own_join_lock(spec):
         return _with_former_entries(spec, host, state, swarm)
     return state
+
+
+def _with_state_on_disk(host: Host, state: NativeState, swarm: SwarmInfo) -> NativeState:
+    """Add what the disk has of a Swarm, if the Engine reports none."""
+    if swarm.state != "inactive":
+        return state
+    directory = swarm_copies.swarm_directory(host)
+    if swarm_copies.has_membership(host, directory):
+        return replace(state, unloaded_membership=directory)
+    return replace(state, has_left_state_behind=swarm_copies.has_left_state_behind(host))
 
 
 def _has_lost_managers(host: Host, swarm: SwarmInfo) -> bool:

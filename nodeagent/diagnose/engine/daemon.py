@@ -33,6 +33,7 @@ from nodeagent.diagnose.engine.facts import (
     with_start_if_down,
 )
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION
+from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.shared.findings import (
     Check,
@@ -45,7 +46,7 @@ from nodeagent.shared.findings import (
 )
 from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import start_failures
-from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
+from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN
 
 # -- Version and build
 
@@ -141,9 +142,9 @@ def _check_data_root(facts: Facts) -> Iterator[Finding]:
     if (old_images or old_containers) and is_empty:
         yield warning(
             cause=f"the Engine's data is in {path} now: {old_containers} containers and "
-            f"{old_images} images are left in {DEFAULT_DATA_ROOT}",
+            f"{old_images} images are left in {paths.DEFAULT_DATA_ROOT}",
             evidence=(f"data-root: {path}",),
-            look=(f"ls {DEFAULT_DATA_ROOT}/containers",),
+            look=(f"ls {paths.DEFAULT_DATA_ROOT}/containers",),
         )
     path_in_use = running_info(facts).get("root")
     if path_in_use and path_in_use != path and not root["entries"]:
@@ -235,9 +236,10 @@ class Ping(TypedDict, total=False):
     """How the Engine's socket answers."""
 
     # answers, inactive, `status 500` and the like; or why there is no answer: directory, absent,
-    # refused, timeout.
+    # refused, timeout, other-engine.
     state: str
     by: str  # the response's Server header
+    other_engine: list[str]  # the cause and the fix
 
 
 def _ping_socket(context: Context) -> Ping:
@@ -250,6 +252,8 @@ def _ping_socket(context: Context) -> Ping:
     try:
         answer = context.probes.get(f"{SOCKET}/_ping", timeout_s=PING_TIMEOUT_S)
     except HostError as error:
+        if isinstance(other := error.__cause__, OtherEngineError):
+            return {"state": "other-engine", "other_engine": [other.cause, other.fix]}
         return {"state": error.cause}
     state = "answers" if answer.status == 200 else f"status {answer.status}"
     return {"state": state, "by": answer.headers.get("server", "")}
@@ -285,8 +289,24 @@ def socket_is_directory_finding(facts: Facts) -> Finding:
     )
 
 
+def _other_engine_finding(cause: str, fix: str) -> Finding:
+    """Return the failure for a second Engine, which also explains what looks lost or stopped."""
+    return failure(
+        cause=cause,
+        evidence=(
+            f"`docker` shows the second Engine; {paths.ENGINE_UNIT} still runs, with its data",
+            "the fix stops the second Engine and its containers, and deletes no data",
+        ),
+        fix=(restarts_engine(fix),),
+        explains=("engine", *BROKEN_WITHOUT_SWARM, "use"),
+        is_persistent=True,
+        is_fix_complete=True,
+        layer="host",  # it can also break the bridges and firewall rules of docker.service
+    )
+
+
 def _check_socket(facts: Facts) -> Iterator[Finding]:
-    """Find an active Engine that does not answer: its socket is gone, refuses, or dockerd hangs.
+    """Find an active Engine that does not answer: its socket is gone or taken, or dockerd hangs.
 
     An Engine that does not run is not queried, because socket activation would start it.
     """
@@ -295,6 +315,9 @@ def _check_socket(facts: Facts) -> Iterator[Finding]:
         return
     if state == "directory":
         yield socket_is_directory_finding(facts)
+        return
+    if state == "other-engine":
+        yield _other_engine_finding(*facts[PING]["other_engine"])
         return
     if state in ("absent", "refused") and is_agent_restarting_engine(facts):
         return

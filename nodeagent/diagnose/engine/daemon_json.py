@@ -137,7 +137,7 @@ def _replace_file_commands(facts: Facts) -> Fixes:
     The comment reminds the user of data-root, without which the Engine starts with an empty
     directory.
     """
-    content = f'{{}}, or {{"data-root": …}} if its data is not in {daemon_json.DEFAULT_DATA_ROOT}'
+    content = f'{{}}, or {{"data-root": …}} if its data is not in {paths.DEFAULT_DATA_ROOT}'
     return (move_away_command(facts, DAEMON_JSON), safe(f"sudoedit {DAEMON_JSON}", comment=content))
 
 

@@ -65,11 +65,9 @@ def _inspect_data_root(context: Context) -> DataRoot:
         link = context.probes.run("readlink", "-m", root).strip()
     default_images: dict[str, int] = {}
     default_containers = 0
-    if root != str(daemon_json.DEFAULT_DATA_ROOT):
-        default_images = _count_images(context, str(daemon_json.DEFAULT_DATA_ROOT))
-        default_containers = len(
-            context.probes.glob(f"{daemon_json.DEFAULT_DATA_ROOT}/containers/*")
-        )
+    if root != str(paths.DEFAULT_DATA_ROOT):
+        default_images = _count_images(context, str(paths.DEFAULT_DATA_ROOT))
+        default_containers = len(context.probes.glob(f"{paths.DEFAULT_DATA_ROOT}/containers/*"))
     return {
         "path": root,
         "is_there": is_there,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.core.quantities import version_numbers
+from nodeagent.machine.docker.socket_owner import refuse_other_engine
 
 if TYPE_CHECKING:
     from nodeagent.machine.docker.sdk import EngineClient
@@ -21,7 +22,8 @@ MAX_API_VERSION = "1.45"  # requests to newer daemons use this version; older da
 class EngineSocket:
     """The socket of one daemon. Nothing is imported or connected before the first request.
 
-    Requests raise `api_errors.REQUEST_ERRORS`. A request starts a socket-activated Engine.
+    Requests raise `api_errors.REQUEST_ERRORS`, including OtherEngineError. A request starts a
+    socket-activated Engine.
     """
 
     def __init__(self, path: Path) -> None:
@@ -33,6 +35,7 @@ class EngineSocket:
         from nodeagent.machine.docker import sdk
 
         self._daemon_api_version = ""
+        refuse_other_engine(self._path, timeout_s)
         with sdk.open_client(self._path, timeout_s) as client:
             version = client.daemon_api_version()
         self._daemon_api_version = version
@@ -51,6 +54,7 @@ class EngineSocket:
         if not newest_api:
             version = min(version, MAX_API_VERSION, key=version_numbers)
         try:
+            refuse_other_engine(self._path, timeout_s)
             with sdk.open_client(self._path, timeout_s, version) as client:
                 yield client
         except Exception:

@@ -30,6 +30,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.docker.socket_owner import refuse_other_engine
 from nodeagent.machine.ssh.remote_programs import EngineRefusal, is_engine_running, read_text
 
 HEARTBEAT_S = 1.0
@@ -598,6 +599,7 @@ def _get(path: str, timeout_s: "float | None" = _ENGINE_TIMEOUT_S) -> Any:
 
     With HTTP/1.1, each line of a log would be a chunk, and http.client is slow to load and to read.
     """
+    refuse_other_engine(paths.ENGINE_SOCKET, _ENGINE_TIMEOUT_S)
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(_ENGINE_TIMEOUT_S)
         connection.connect(str(paths.ENGINE_SOCKET))

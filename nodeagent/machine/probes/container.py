@@ -25,6 +25,7 @@ from typing import Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
+from nodeagent.machine.docker.socket_owner import refuse_other_engine
 from nodeagent.machine.probes.protocol import (
     NO_NAME,
     NO_PEER,
@@ -64,6 +65,7 @@ class _Connection(http.client.HTTPConnection):
 
     def __init__(self, path: Path) -> None:
         super().__init__("localhost")
+        refuse_other_engine(path, CALL_TIMEOUT_S)
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(CALL_TIMEOUT_S)
         try:

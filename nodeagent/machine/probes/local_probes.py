@@ -32,6 +32,7 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, without_tokens
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.consul.responses import verify_is_consul
+from nodeagent.machine.docker.socket_owner import refuse_other_engine
 from nodeagent.machine.linux import boltdb
 from nodeagent.machine.network import port_probe
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
@@ -522,6 +523,7 @@ def _http_get(
     with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
         if url.startswith("unix:"):
             _, socket_path, path = url.split(":", 2)
+            refuse_other_engine(socket_path, timeout_s)
             connection.sock = socket.socket(socket.AF_UNIX)
             connection.sock.settimeout(timeout_s)
             connection.sock.connect(socket_path)

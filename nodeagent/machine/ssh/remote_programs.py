@@ -2,9 +2,10 @@
 
 Such a program is a function in a command's on_node.py, or `identity` here. It is not stored on the
 machine, and returns a value that is printed as JSON. A machine may have any release or none, so it
-uses only the standard library, `paths` and this file; remote_script.py joins these into one script.
-The script has to start under Python 3.6, in order to report it as too old, which is why some
-annotations are quoted. Modules that are slow to load are imported where they are needed.
+uses only the standard library, `paths`, socket_owner.py and this file; remote_script.py joins these
+into one script. The script has to start under Python 3.6, in order to report it as too old, which
+is why some annotations are quoted. Modules that are slow to load are imported where they are
+needed.
 """
 
 import hashlib
@@ -18,6 +19,7 @@ import time
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.docker.socket_owner import refuse_other_engine
 
 _TIMEOUT_S = 20
 _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in /proc/net
@@ -150,6 +152,7 @@ def connect_to_engine(timeout_s: "float | None" = _TIMEOUT_S) -> Any:
     """Return an HTTPConnection, or raise OSError."""
     import http.client
 
+    refuse_other_engine(paths.ENGINE_SOCKET, timeout_s)
     connection = http.client.HTTPConnection("docker")
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(timeout_s)

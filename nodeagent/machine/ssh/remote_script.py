@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from nodeagent.core import paths
+from nodeagent.machine.docker import socket_owner
 from nodeagent.machine.ssh import remote_programs
 
 _OWN_IMPORT = re.compile(r"^from nodeagent\S* import (\([^)]*\)|.*)\n", re.MULTILINE)
@@ -34,7 +35,7 @@ def script_for(program: Callable[..., object], *arguments: object) -> str:
 
     The arguments are part of the script, so that they appear in no command line and in no file.
     """
-    modules = dict.fromkeys((remote_programs, sys.modules[program.__module__]))
+    modules = dict.fromkeys((socket_owner, remote_programs, sys.modules[program.__module__]))
     source = _OWN_IMPORT.sub("", "\n".join(map(inspect.getsource, modules)))
     names = sorted(set(re.findall(r"\bpaths\.([A-Z_]+)", source)))
     paths_class = "class paths:\n"

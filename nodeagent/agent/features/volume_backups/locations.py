@@ -17,6 +17,7 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import Change, StartTransientUnit
 from nodeagent.agent.converge.cluster_changes import SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.converge.swarm_copies import data_root
 from nodeagent.agent.features.volume_backups import bind_mounts, identity, schedule
 from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
 from nodeagent.agent.steps.acting_server import MembersState, observe_on_drain_server
@@ -91,6 +92,7 @@ def _with_own_volumes(
 ) -> LocationsState:
     files = host.files
     volumes = [Volume(entry) for entry in host.engine.volumes()]
+    volumes += _unlisted_volumes(host, state.published, volumes)
     containers = host.engine.listed_containers()
     local = node_report.named_local_volumes(volumes)
     blocked = {each.name for each in local if not files.exists(Path(each.mount_point or "/"))}
@@ -111,6 +113,22 @@ def _with_own_volumes(
         due_jobs=[job for job, unit in units if unit.active == "inactive"],
         is_job_running=any(unit.is_active for _, unit in units),
     )
+
+
+def _unlisted_volumes(host: Host, published: Entry, listed: Sequence[Volume]) -> list[Volume]:
+    """Return the reported volumes that the Engine no longer lists, but that are still on the disk.
+
+    They must not be recorded as deleted: the Engine uses their directories again by name.
+    """
+    reported = json_records.parse(LocalVolumes, published.value)
+    unlisted = set(reported.names if reported else ()) - {volume.name for volume in listed}
+    volumes = []
+    for name in sorted(unlisted):
+        directory = data_root(host) / "volumes" / name / "_data"
+        volume = Volume({"Name": name, "Driver": "local", "Mountpoint": str(directory)})
+        if host.files.exists(directory) and identity.read(host.files, volume):
+            volumes.append(volume)
+    return volumes
 
 
 def diff(spec: NodeSpec, state: LocationsState) -> Plan:

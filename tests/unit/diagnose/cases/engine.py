@@ -441,6 +441,15 @@ RUNNING = (
     Case(
         "refused", "eng.socket", "nobody listens", {**HUNG, "engine.socket": {"state": "refused"}}
     ),
+    Case(
+        "second-engine",
+        "eng.socket",
+        "a second Engine",
+        {
+            **HUNG,
+            "engine.socket": {"state": "other-engine", "other_engine": ["a second Engine", "stop"]},
+        },
+    ),
     Case("hung", "eng.socket", "it hangs", HUNG),
     Case("newer", "eng.api", "speaks API 1.60", {"engine.info": plus(api=["1.60", "1.70"])}),
     Case(

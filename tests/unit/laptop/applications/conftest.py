@@ -151,6 +151,7 @@ def processes():
 def engines(machines, processes, monkeypatch):
     """Each machine's Engine, by its name."""
     monkeypatch.setattr("nodeagent.core.paths.ENGINE_SOCKET", Path("engine.sock"))
+    monkeypatch.setattr("nodeagent.core.paths.RUNTIME_UNITS", Path("no-systemd"))
     programs = Path("bin").absolute()
     programs.mkdir()
     (programs / "python3").symlink_to(sys.executable)
