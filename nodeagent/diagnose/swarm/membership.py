@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import TypedDict
 
 from nodeagent.agent.classic import classic_swarm
@@ -14,6 +15,7 @@ from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import (
     CLOCK,
+    HOST_NAME,
     MODE,
     SPEC,
     STATUS,
@@ -26,9 +28,9 @@ from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.engine.facts import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE, query_engine
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
-from nodeagent.diagnose.steps import find_step
+from nodeagent.diagnose.steps import find_step, step_finding
 from nodeagent.machine.docker.responses import local_node_state
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import LAPTOP, loses_data, restarts, safe
@@ -298,7 +300,10 @@ def _check_role(facts: Facts) -> Iterator[Finding]:
     role_by_spec = SWARM_ROLES.get(nodes_role, "")
     if not _is_native(facts) or not role or not role_by_spec:
         return
-    if role != role_by_spec:
+    blocked = step_finding(facts, "swarm", ("worker-is-manager",))
+    if blocked is not None:  # with `nodes`, your computer shows a server's finding in its place
+        yield replace(blocked, nodes=(short_hostname(facts[HOST_NAME]),))
+    elif role != role_by_spec:
         yield warning(
             cause=f"this node is a {role} of the Swarm, and the spec makes it a {role_by_spec}",
             evidence=(f"{_certificate_file(facts)}: OU=swarm-{role}",),

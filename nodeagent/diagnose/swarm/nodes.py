@@ -130,7 +130,8 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
 def _promoted_workers(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Finding]:
     """Yield a warning for each manager that is a worker of the cluster.
 
-    The worker knows this fix too, but your computer shows no worker's commands for a server.
+    The worker knows this fix too, but your computer shows no worker's commands for a server. A
+    node that changes its role is a server of Consul for as long as it is a manager (agent/role.py).
     """
     members = facts.known_object(CONSUL_AGENT).get("members") or ()
     workers = {member["name"] for member in members if not member["is_server"]}
@@ -142,7 +143,7 @@ def _promoted_workers(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fin
                 cause=f"{name} is a manager of the Swarm, and a worker of the cluster",
                 evidence=(f"docker node ls: {node['id']}",),
                 fix=(safe(demote, place=A_SERVER),),
-                is_transient=True,  # while a server's role is being changed
+                nodes=(name,),
             )
 
 

@@ -72,6 +72,15 @@ FAULTS: dict[str, dict[str, Any]] = {
     "sees-server2-drained": out_of_service("node", "server2", "drain", is_new=False),
     "sees-worker-drained": out_of_service("node", "worker1", "drain", is_new=False),
     "is-newly-drained": out_of_service("node", "worker1", "drain"),
+    "sees-worker-as-manager": {
+        "swarm.nodes": lambda nodes: [{**nodes[0], "role": "manager"}, nodes[1]]
+    },
+    "is-a-manager": {
+        "steps": [
+            step("swarm", "blocked", "this node is a manager", "worker-is-manager")
+            | {"fix": "on a manager: docker node demote id"}
+        ]
+    },
     "cut-off": {"net.peers": asked("10.10.6.11", **SILENT)},
 }
 
@@ -79,7 +88,7 @@ FAULTS: dict[str, dict[str, Any]] = {
 @functools.cache
 def report_of(fault: str) -> RemoteResult:
     """Return what `diagnose --json` prints on a node of 0.2.0, whose results have no `code`."""
-    role = "worker" if fault == "cut-off" else "server"
+    role = "worker" if fault in ("cut-off", "is-a-manager") else "server"
     facts = facts_of(Case("", "", "", FAULTS[fault], role))
     data = diagnose_report.as_json(diagnose_checks.diagnose(facts), facts, 0.3)
     for check in data["checks"]:
@@ -163,6 +172,11 @@ STORIES: dict[str, tuple[dict[str, str], Exit, list[str]]] = {
         {**dict.fromkeys(SERVERS, "sees-worker-drained"), "worker1": "is-newly-drained"},
         Exit.WARNINGS,
         ["worker1 warn use.aside"],
+    ),
+    "a-worker-has-joined-as-a-manager": (
+        {"server1": "sees-worker-as-manager", "worker1": "is-a-manager"},
+        Exit.BLOCKED,
+        ["worker-d1 fail swarm.nodes"],
     ),
     "only-ssh-is-closed": ({"worker1": "off"}, Exit.WARNINGS, ["worker1 warn ssh.login"]),
     "nodeagent-is-gone": ({"worker1": "uninstalled"}, Exit.BLOCKED, ["worker1 fail ssh.report"]),
