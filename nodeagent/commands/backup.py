@@ -34,8 +34,8 @@ NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to e
 RETRY_S = 0.2
 # argparse before Python 3.13 cannot wrap a group of options.
 USAGE = """\
-%(prog)s [-h] [--now | --unpack DIR | --download DIR | --json]
-                        [--secrets FILE] [CLUSTER] [FILE]"""
+%(prog)s [-h] [--now | --unpack DIR | --download DIR | --json |
+                        --forget-missing] [--secrets FILE] [CLUSTER] [FILE]"""
 
 
 def add_to(commands: Any) -> None:
@@ -47,7 +47,7 @@ def add_to(commands: Any) -> None:
     )
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
-    parser.set_defaults(only_reads=lambda given: not (given.now or given.download or given.unpack))
+    parser.set_defaults(only_reads=_only_reads)
     actions.add_argument(
         "--now", action="store_true", help="take a backup on a server now, and send it"
     )
@@ -57,8 +57,14 @@ def add_to(commands: Any) -> None:
     about = "with CLUSTER: download FILE, or the newest backup, into DIR"
     actions.add_argument("--download", type=Path, metavar="DIR", help=about)
     actions.add_argument("--json", action="store_true", help="print the list as JSON")
+    about = "stop reporting the services that have vanished from the Swarm since a backup"
+    actions.add_argument("--forget-missing", action="store_true", help=about)
     about = "the cluster's secrets.json, needed to decrypt FILE on a machine that is not a server"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+
+
+def _only_reads(given: argparse.Namespace) -> bool:
+    return not (given.now or given.download or given.unpack or given.forget_missing)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -66,6 +72,8 @@ def run(arguments: argparse.Namespace) -> int:
     _assign_single_word(arguments)
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
+    if arguments.file is not None and arguments.forget_missing:
+        raise UsageError("--forget-missing takes no FILE: leave it out")
     if arguments.directory is not None:
         return _run_over_ssh(arguments)
     if arguments.download is not None:
@@ -74,6 +82,8 @@ def run(arguments: argparse.Namespace) -> int:
         _show_backup(arguments)
     elif arguments.now:
         _take_now()
+    elif arguments.forget_missing:
+        _forget_missing()
     else:
         from nodeagent.agent.features.cluster_backups import listing
 
@@ -116,6 +126,8 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.now:
         words.append("--now")
+    if arguments.forget_missing:
+        words.append("--forget-missing")
     if words:
         server, _ = find_server(cluster)
         say_output(cluster, server, run_command(cluster, server, "backup", *words))
@@ -171,6 +183,20 @@ def _take_now() -> None:
                     raise HostError("back up", "all volumes", "; ".join(problems))
                 return
     raise HostError("take", "a backup", "a server is still working on another backup")
+
+
+def _forget_missing() -> None:
+    """Accept that the Swarm lacks some backed-up services; raises HostError."""
+    from nodeagent.shared.backups import backed_up_services
+    from nodeagent.shared.records.kv_keys import KvKeys
+
+    job = local_backup_job()
+    if not job.spec.is_server:
+        raise RefusedError("only servers know the Swarm's services: run it on one")
+    present = {service.name for service in job.host.engine.swarm_services()}
+    keys = KvKeys(job.spec.key_prefix)
+    backed_up_services.forget(job.host.consul, keys, lambda name, _stack: name not in present)
+    print("Missing services are no longer reported. Their backups expire as usual.")
 
 
 def _say_volumes(listing: BackupListing | None) -> None:

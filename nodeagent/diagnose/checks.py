@@ -35,7 +35,7 @@ from nodeagent.diagnose.network import (
 )
 from nodeagent.diagnose.services import connections, spread, tasks
 from nodeagent.diagnose.swarm import classic as classic_swarm
-from nodeagent.diagnose.swarm import data, membership, nodes, overlay
+from nodeagent.diagnose.swarm import data, membership, nodes, overlay, vanished
 from nodeagent.diagnose.units import facts as units_facts
 from nodeagent.diagnose.units import units
 from nodeagent.diagnose.use import aside, images, ingress, listeners, logs, mounts, names, start
@@ -114,6 +114,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     membership.SWARM_MANAGERS,
     membership.SWARM_RECORD,
     nodes.SWARM_NODES,
+    vanished.VANISHED,
     classic_swarm.SWARM_CONTAINERS,
     overlay.OVERLAY,
     overlay.UNKNOWN_TASKS,
@@ -229,6 +230,7 @@ CHECKS: tuple[Check, ...] = (
     *network.CHECKS,
     *containers.CHECKS,
     *membership.CHECKS,
+    *vanished.CHECKS,
     *nodes.CHECKS,
     *overlay.CHECKS,
     *classic_swarm.CHECKS,

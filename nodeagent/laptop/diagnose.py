@@ -38,8 +38,8 @@ from nodeagent.laptop.status import (
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.findings import (
     ADDRESS_CHECKS,
-    DATA_CHECK,
     LAYERS,
+    LOSS_CHECKS,
     SCHEMA_VERSION,
     Check,
     CheckPatterns,
@@ -675,7 +675,7 @@ def _rank(finding: ClusterFinding) -> tuple[int, bool, int]:
     """Sort data faults first, then a server's address, then failures that other nodes notice."""
     severity = 0 if finding.is_cause_of_failure else _SEVERITY_RANKS[finding.status]
     if finding.status == "fail" and finding.is_from_server:
-        if finding.check.id == DATA_CHECK:
+        if finding.check.id in LOSS_CHECKS:
             severity = -2
         elif finding.check.id in ADDRESS_CHECKS:
             severity = -1

@@ -35,8 +35,10 @@ SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.
 # The order of cause and effect: a fault in an earlier layer causes faults in later ones.
 LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
 
-#: A failure of this check comes before all others, because data is lost while it lasts.
 DATA_CHECK = "swarm.locations"
+VANISHED_CHECK = "swarm.vanished"
+#: A failure of these comes before all others, because data is lost while it lasts.
+LOSS_CHECKS = (VANISHED_CHECK, DATA_CHECK)
 #: A server's failure of these comes next: its address has changed, which all other nodes notice.
 ADDRESS_CHECKS = ("host.net.address", "swarm.address")
 
@@ -261,13 +263,13 @@ class Verdict:
 
     @property
     def root_cause(self) -> Result | None:
-        """A fault of the data, else the first failure, the first crash, or the first warning.
+        """A loss of data, else the first failure, the first crash, or the first warning.
 
         A warning from one of the agent's steps takes precedence over a failure in a later layer,
         because that failure follows from what the step has not done yet.
         """
         for result in self.results:
-            if (result.check.id, result.status) == (DATA_CHECK, "fail"):
+            if result.check.id in LOSS_CHECKS and result.status == "fail":
                 return result
         step_warning = None
         for result in self.results:

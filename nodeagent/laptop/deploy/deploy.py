@@ -102,7 +102,7 @@ class Deployment:
             plan = self._plan(stack, self._observe(stack, swarm))
         except RefusedError:  # the other command may be the cause
             return False
-        changes = LockedChanges(self.target, _refuse_change)
+        changes = LockedChanges(self.target, self._keys, _refuse_change)
         recorder = ReleaseRecorder(stack.name, self.target, changes, self.say)
         history, progress = recorder.read(), list[str]()
         applier = replace(self._applier(plan, history, changes), say=progress.append)
@@ -284,7 +284,7 @@ class Deployment:
             raise RefusedError(
                 "the stack has changed meanwhile, so nothing was done: run this again"
             )
-        changes = LockedChanges(self.target, confirm_lock)
+        changes = LockedChanges(self.target, self._keys, confirm_lock)
         recorder = ReleaseRecorder(self._stack.name, self.target, changes, self.say)
         history = recorder.store(plan, self.request.rollback_to)
         try:

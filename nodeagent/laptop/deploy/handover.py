@@ -78,8 +78,8 @@ class Handover:
             if service.is_replicated:
                 self.changes.scale_to_zero(service.name)
             else:
-                self.changes.remove("service", [service.id])
-        self.changes.remove("service", [service.id for service in volumes.removed])
+                self.changes.remove_services([service])
+        self.changes.remove_services(volumes.removed)
         if volumes.taken_over or volumes.carries:
             # Only the whole listing has the tasks of another stack's removed services.
             self._wait_until_stopped(self._earlier_writers, self.target.read_swarm)
@@ -92,7 +92,7 @@ class Handover:
         if not ids:
             return
         read = partial(self.target.read_swarm, self.plan.stack.name)
-        self.changes.remove("service", sorted(ids & {each.id for each in read()[0].services}))
+        self.changes.remove_services([each for each in read()[0].services if each.id in ids])
         self._wait_until_stopped(
             lambda swarm: [task for task in live_tasks(swarm) if task.service_id in ids], read
         )

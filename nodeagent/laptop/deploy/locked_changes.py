@@ -19,6 +19,9 @@ from nodeagent.laptop.deploy.target import (
     ServiceRequest,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups import backed_up_services
+from nodeagent.shared.records.kv_keys import KvKeys
 
 
 @frozen_dataclass
@@ -26,6 +29,7 @@ class LockedChanges:
     """Its methods are those of `DeployTarget`. They also raise RefusedError if the lock is lost."""
 
     target: DeployTarget
+    keys: KvKeys
     confirm_lock: Callable[[], None]
 
     def send(
@@ -57,6 +61,18 @@ class LockedChanges:
         result = self._in_batches(remove_from, len(names))
         if result.error:
             raise HostError("remove the", f"{kind} {names[result.count]}", one_line(result.error))
+
+    def remove_services(self, services: Sequence[SwarmService], whole_stack: str = "") -> None:
+        """Remove services, so that `diagnose` reports neither them nor `whole_stack` as lost."""
+        names = {service.name for service in services if not service.is_job}
+
+        def is_removed(name: str, stack: str) -> bool:
+            return name in names or (stack != "" and stack == whole_stack)
+
+        if names or whole_stack:
+            self.confirm_lock()
+            backed_up_services.forget(self.target.consul(), self.keys, is_removed)
+        self.remove("service", [service.id for service in services])
 
     def scale_to_zero(self, service: str) -> None:
         self.confirm_lock()

@@ -34,7 +34,7 @@ class Retirement:
         spec = jobs.retired_spec(swarm, service, self._read_log, error)
         request = ServiceRequest(service.name, spec, id=service.id, expected=service.spec)
         if service.is_swarm_job or service.is_global:
-            self.changes.remove("service", [service.id])
+            self.changes.remove_services([service])
             request = ServiceRequest(service.name, spec)
         self.changes.send([], [request])
 

@@ -172,7 +172,7 @@ class Undeployment:
 
     def _remove(self, survey: _Survey, confirm_lock: Callable[[], None]) -> None:
         removal, target = survey.removal, self.target
-        changes = LockedChanges(target, confirm_lock)
+        changes = LockedChanges(target, self._keys, confirm_lock)
         saved = [
             each for each in removal.removed_volumes if each.needs_backup and survey.has_storage
         ]
@@ -182,7 +182,7 @@ class Undeployment:
             if saved:
                 self._back_up_services()
             self.say(f"Removing the services of stack {self.stack}.")
-            changes.remove("service", [service.id for service in removal.services])
+        changes.remove_services(removal.services, whole_stack=self.stack)
         find = partial(self._own_tasks, {service.id for service in removal.services})
         read = partial(target.read_swarm, self.stack)
         wait_until_stopped(find, read, self.directory, self.clock, self.say, TIMEOUT_S)

@@ -111,6 +111,11 @@ class KvKeys:
         return f"{self.prefix}backup-errors"
 
     @property
+    def backed_up_services(self) -> str:
+        """The services that the Swarm should have: see shared/backups/backed_up_services.py."""
+        return f"{self.prefix}backed-up-services"
+
+    @property
     def backup_claim(self) -> str:
         """Which server is creating, sending or restoring a backup."""
         return f"{self.prefix}backup-claim"

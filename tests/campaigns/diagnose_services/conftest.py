@@ -14,6 +14,9 @@ from tests.lab.rig import images
 from tests.lab.rig.lab import Lab
 from tests.lab.standins import registry
 
+#: The tests remove their services with Docker's client. After a backup, `diagnose` would miss them.
+NO_BACKUPS = {"every": "never"}
+
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
@@ -21,7 +24,7 @@ def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     directory = tmp_path_factory.mktemp("owner")
     with (
         registry.started(lab, directory) as authority,
-        owners_machines.site(lab, directory) as site,
+        owners_machines.site(lab, directory, backups=NO_BACKUPS) as site,
     ):
         registry.push(lab, images.box_archive(), f"{registry.ENDPOINT}/private:1")
         site.user_data(ADDRESSES)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.campaigns.diagnose_services.conftest import NO_BACKUPS
 from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
 from tests.lab.faults.named import follow_advice
@@ -38,7 +39,7 @@ WEB = "web:\n  <<: *task\n  environment: [DB_HOST=%s]\n"
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab) -> Iterator[list[Machine]]:
-    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-d1"]])
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-d1"]], backups=NO_BACKUPS)
     server, worker = cluster.make(lab, file, ADDRESSES)
     image_disk.attach_disk(worker)
     with cluster.ready([server, worker]):

@@ -90,6 +90,7 @@ def false_alarms(machine: Machine, *words: str) -> list[str]:
 @pytest.fixture(scope="module")
 def deployed(pair: Pair) -> Pair:
     public_stacks.deploy(pair)
+    pair.server.sh("nodeagent backup --now", timeout_s=120)
     return pair
 
 

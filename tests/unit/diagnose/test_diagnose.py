@@ -25,8 +25,8 @@ from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.diagnose.units import units
 from nodeagent.shared.findings import (
-    DATA_CHECK,
     LAYERS,
+    LOSS_CHECKS,
     Check,
     Facts,
     Finding,
@@ -140,13 +140,14 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
         assert verdict.root_cause.check.id == case.check, diagnose_report.headline(verdict)
 
 
-def test_a_fault_of_the_data_comes_before_any_other_failure() -> None:
-    [stray] = [each for each in ALL if each.check == DATA_CHECK]
+@pytest.mark.parametrize("check", LOSS_CHECKS)
+def test_a_fault_of_the_data_comes_before_any_other_failure(check: str) -> None:
+    [stray] = [each for each in ALL if each.check == check]
     hosts = [each for each in ALL if each.check.startswith("host.") and each.role == "server"]
     other = next(each for each in hosts if judged(each)[1].outcome == "fail")
     first = diagnose.diagnose(facts_of(replace(other, changes=other.changes | stray.changes)))
     assert first.root_cause is not None
-    assert first.root_cause.check.id == DATA_CHECK
+    assert first.root_cause.check.id == check
 
 
 @pytest.mark.parametrize(

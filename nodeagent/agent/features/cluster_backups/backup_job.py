@@ -33,7 +33,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import backup_names, contents, holds
+from nodeagent.shared.backups import backed_up_services, backup_names, contents, holds
 from nodeagent.shared.records.backup_records import (
     BEFORE_COMMAND,
     BackupClaim,
@@ -223,7 +223,10 @@ class BackupJob:
         ]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
         state = schedule.current_state(self.spec.backups, self.read_index(), self.host.files, now)
-        for name in sizes.keys() - retention.retained(sizes, state.max_bytes):
+        retained = retention.retained(sizes, state.max_bytes)
+        if self.spec.is_server:  # `diagnose` offers these backups for services that have vanished
+            retained.update(backed_up_services.read(self.host.consul, self._keys).by_backup)
+        for name in sizes.keys() - retained:
             self.host.files.remove(paths.BACKUPS / name)
 
     @contextlib.contextmanager
@@ -320,6 +323,12 @@ def take_backup(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) 
     sha256 = tools.digest(NEW_FILE)
     name = backup_names.file_name(spec.cluster, backup.manifest.taken_at, sha256)
     host.files.move(NEW_FILE, paths.BACKUPS / name)
+    if backup.store is not None:
+        keys = KvKeys(spec.key_prefix)
+        try:
+            backed_up_services.add_backup(host, keys, name, backup.services.values())
+        except HostError as error:  # the backup is valid anyway, and the next one is recorded
+            log.warning("%s", error)
     return StoredBackup(name, sha256, tools.size(paths.BACKUPS / name))
 
 

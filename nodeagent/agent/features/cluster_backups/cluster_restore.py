@@ -66,6 +66,7 @@ from nodeagent.shared.backups import (
     restore_advice,
     restore_states,
 )
+from nodeagent.shared.backups.backed_up_services import of_backup
 from nodeagent.shared.backups.choice import (
     Chooser,
     Selection,
@@ -217,6 +218,7 @@ class FinishRestore:
     spec: NodeSpec
     restored: RestoreRecord
     entries: Entries = field(repr=False)  # as they were read
+    backup: contents.Backup = field(repr=False)
 
     def __str__(self) -> str:
         return "mark the restore as complete for all nodes"
@@ -225,10 +227,13 @@ class FinishRestore:
         keys = KvKeys(self.spec.key_prefix)
         restored = replace(self.restored, is_done=True)
         claim_index = self.entries[keys.backup_claim].index
+        index = self._first_index(host)
+        services = of_backup(index.backups[0].name, self.backup.services.values())
         host.consul.transact(
             Op("cas", keys.backup_claim, json_records.dump(BackupClaim()), index=claim_index),
             Op("set", keys.restored, json_records.dump(restored)),
-            Op("set", keys.backup_index, json_records.dump(self._first_index(host))),
+            Op("set", keys.backup_index, json_records.dump(index)),
+            Op("set", keys.backed_up_services, json_records.dump(services)),
         )
 
     def _first_index(self, host: Host) -> BackupIndex:
@@ -427,7 +432,7 @@ class Restorer:
                 UpdateRecord(key, json_records.dump(restored), state.entry(key).index, reason),
             )
         workers = _workers_addresses(nodes)
-        finish = FinishRestore(self.tools, spec, restored, state.entries)
+        finish = FinishRestore(self.tools, spec, restored, state.entries, backup)
         if backup.store is None:
             return change(RejoinWorkers(self.tools, workers), finish)
         swarm = state.swarm

@@ -75,7 +75,9 @@ ON_STRAY_COPY = {
 DB_ON_WORKER = {"service": "shop_db", "node": "worker1", "hostnames": ["worker1"]}
 DB_VOLUME = {"name": "shop_db", "services": ["db"], "found_at": 1, "taken_at": NOW - 4 * 3600}
 SILENT = {"is_sending": True, "silent_peers": ["worker-d1"], "are_peers_new": False}
+VANISHED = [{"name": name, "backup": "demo-1.backup", "stack": ""} for name in ("a", "b", "c")]
 CASES = (
+    Case("vanished", "swarm.vanished", "3 services have vanished", {"swarm.vanished": VANISHED}),
     Case("no-handshake", "swarm.encryption", "with worker-d1", {"swarm.encryption": SILENT}),
     Case(
         "tunnel-filtered",

@@ -133,7 +133,8 @@ class SimulatedSwarm:
 
     def consul(self, **_options):
         store = ConsulStore()
-        consul = Mock(transact=store.transact, get=lambda _: store.kv)
+        consul = Mock(transact=store.transact)
+        consul.get = lambda prefix: {k: it for k, it in store.kv.items() if k.startswith(prefix)}
         consul.create_session, consul.renew_session = lambda *_: "s", lambda _: self.has_lock
         return consul
 

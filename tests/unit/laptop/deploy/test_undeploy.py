@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -14,7 +15,10 @@ import pytest
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.target import NodeListings, SendResult
 from nodeagent.laptop.deploy.undeploy import Undeployment
+from nodeagent.machine.model import Op
 from nodeagent.machine.swarm.services import STACK_LABEL
+from nodeagent.shared.backups import backed_up_services
+from nodeagent.shared.records.kv_keys import keys_of
 from tests.unit.histories.operators import Directory
 from tests.unit.laptop.deploy.simulated_swarm import NODE, SimulatedSwarm
 
@@ -134,6 +138,18 @@ def test_without_the_option_all_volumes_stay_and_are_listed():
     cluster = Cluster()
     assert cluster.undeploy(with_volumes=False) == ["service rm shop_db"]
     assert "  shop_data on alder" in cluster.said[-2]
+
+
+def test_only_its_own_services_are_no_longer_expected(monkeypatch):
+    """`shop_old` was removed with Docker's client before."""
+    cluster, key = Cluster(), keys_of("demo").backed_up_services
+    consul = cluster.consul()
+    monkeypatch.setattr(cluster, "consul", lambda **_: consul)
+    stacks = {"shop_db": "shop", "shop_old": "shop", "blog_web": "blog"}
+    consul.transact(Op("set", key, json.dumps({"by_backup": {"first": stacks}})))
+    cluster.undeploy(with_volumes=False)
+    record = backed_up_services.read(consul, keys_of("demo"))
+    assert record.by_backup == {"first": {"blog_web": "blog"}}
 
 
 def test_without_storage_the_question_follows_a_warning():
