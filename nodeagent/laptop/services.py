@@ -120,7 +120,6 @@ class RemoteServices:
 
 def _listing_in(report: SwarmReport, server: Target) -> tuple[SwarmListing, float]:
     if not report.nodes:
-        raise RemoteCommandFailed(
-            server, "its Docker Engine is no manager of a Swarm that has a leader"
-        )
+        no_manager = "its Docker Engine is no manager of a Swarm that has a leader"
+        raise RemoteCommandFailed(server, one_line(report.other_engine) or no_manager)
     return report.listing, report.now

@@ -11,13 +11,16 @@ import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
 from nodeagent.machine.ssh.remote_programs import (
     ask_engine,
     ask_running_engine,
+    is_engine_running,
     read_text,
     start_program,
 )
 
+_PING_TIMEOUT_S = 5
 _STACK_LABEL = "com.docker.stack.namespace"
 _TASK_ID = re.compile(r"[a-z0-9]{12,25}")  # or its beginning, as `docker service ps` shows it
 
@@ -26,7 +29,8 @@ def swarm_listing() -> "dict[str, Any]":
     """Return the fields of `SwarmReport`. The script's arguments are those of `_tasks_about`."""
     nodes = ask_running_engine("/nodes")
     if nodes is None:
-        return {"is_classic": read_text(paths.SWARM_MODE).strip() == "classic"}
+        is_classic = read_text(paths.SWARM_MODE).strip() == "classic"
+        return {"is_classic": is_classic, "other_engine": _other_engine()}
     services = ask_engine("/services")
     names = sys.argv[1:]
     tasks = _tasks_about(names, services) if names else ask_engine("/tasks")
@@ -49,6 +53,16 @@ def cluster_state() -> "dict[str, Any]":
     members = start_program(paths.LAUNCHER, "consul", "members")
     swarm = swarm_listing()
     return {"peers": peers.communicate()[0], "members": members.communicate()[0], **swarm}
+
+
+def _other_engine() -> str:
+    """Return the error for a second Engine at Docker's socket; "" if there is none."""
+    try:
+        if is_engine_running():
+            refuse_other_engine(paths.ENGINE_SOCKET, _PING_TIMEOUT_S)
+    except OSError as error:
+        return str(error) if isinstance(error, OtherEngineError) else ""
+    return ""
 
 
 def _tasks_about(names: "list[str]", services: "list[Any]") -> "list[Any]":

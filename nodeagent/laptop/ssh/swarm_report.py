@@ -31,6 +31,7 @@ class SwarmReport:
     templates: tuple[JsonObject, ...] = ()
     now: float = 0.0  # by the server's clock
     is_classic: bool = False
+    other_engine: str = ""  # the error, if a second Engine has taken Docker's socket
 
     @property
     def listing(self) -> SwarmListing:

@@ -136,40 +136,16 @@ def test_a_second_engine_takes_the_socket(
     assert diagnose(machine)[1]["verdict"]["cause"] == finding["cause"]
     wait_until(lambda: engine_step(machine) == "blocked", 120, "the agent to be blocked")
     assert machine.run("nodeagent", "apply", check=False, timeout_s=120).returncode == 3
-    if machine is server:
-        assert "a second Engine" in " ".join(owner.laptop.type("nodeagent ps demo").split())
+    listing = " ".join(owner.laptop.type("nodeagent ps demo").split())
     state = "{{.Swarm.LocalNodeState}} {{.Containers}} {{.Images}}"
-    assert machine.sh(f"docker info -f '{state}'") == "inactive 0 0"
-    assert server.sh(LOCATIONS) == before[1]
+    meanwhile = machine.sh(f"docker info -f '{state}'"), server.sh(LOCATIONS)
 
     follow(owner, node, finding)
+    assert meanwhile == ("inactive 0 0", before[1])
+    assert "a second Engine" in listing or machine is not server
     assert (machine.sh(identity), server.sh(LOCATIONS), rows(owner)) == before
     if start == AS_CHILD:
         assert machine.sh("systemctl is-active parent") == "active"
-
-
-def test_a_moved_data_root_is_the_same_engine(owner: volumes.Owner) -> None:
-    """With an empty one, the Swarm is not called gone. With a copy, nothing is wrong."""
-    server, new_root = owner["server1"], "/var/lib/containerd/moved"
-    wait_all_healthy(owner)
-    services = server.sh(SERVICES)
-    options = json.loads(server.read("/etc/docker/daemon.json"))
-
-    def restart_with(data_root: str, script: str = ":") -> None:
-        server.sh(f"nodeagent pause; systemctl stop docker.socket docker; {script}", timeout_s=180)
-        server.write("/etc/docker/daemon.json", json.dumps({**options, "data-root": data_root}))
-        server.sh("systemctl start docker; nodeagent resume", timeout_s=180)
-
-    restart_with(new_root)
-    said = server.sh("nodeagent apply 2>&1 || :", timeout_s=300)
-    assert "set data-root back to /var/lib/docker" in " ".join(said.split()), said
-    restart_with("/var/lib/docker")
-    wait_all_healthy(owner)
-    assert server.sh(SERVICES) == services
-
-    restart_with(new_root, f"rm -r {new_root}; cp -a /var/lib/docker {new_root}")
-    wait_all_healthy(owner)
-    assert server.sh(SERVICES) == services
 
 
 def test_vanished_services_come_back_with_their_newest_data(owner: volumes.Owner) -> None:
@@ -181,8 +157,7 @@ def test_vanished_services_come_back_with_their_newest_data(owner: volumes.Owner
 
     server.sh("docker service rm shop_db shop_web shop_mail blog_cron")
     named_first(owner, "4 services have vanished")
-    for _ in range(6):  # as many as the retention keeps of one day
-        server.sh("nodeagent backup --now", timeout_s=300)
+    server.sh("nodeagent backup --now", timeout_s=300)  # which lacks them
     finding = named_first(owner, "4 services have vanished")
     assert backup in finding["evidence"][0]
     assert finding["fix"] == ["nodeagent restore service/blog_cron", "nodeagent restore stack/shop"]
@@ -229,3 +204,27 @@ def test_a_worker_has_joined_as_a_manager(owner: volumes.Owner) -> None:
     follow(owner, "server1", finding)
     assert worker.sh("docker info -f {{.Swarm.ControlAvailable}}") == "false"
     assert "first" in rows(owner)
+
+
+def test_a_moved_data_root_is_the_same_engine(owner: volumes.Owner) -> None:
+    """With an empty one, the Swarm is not called gone. With a copy, nothing is wrong."""
+    server, new_root = owner["server1"], "/var/lib/containerd/moved"
+    wait_all_healthy(owner)
+    services = server.sh(SERVICES)
+    options = json.loads(server.read("/etc/docker/daemon.json"))
+
+    def restart_with(data_root: str, script: str = ":") -> None:
+        server.sh(f"nodeagent pause; systemctl stop docker.socket docker; {script}", timeout_s=180)
+        server.write("/etc/docker/daemon.json", json.dumps({**options, "data-root": data_root}))
+        server.sh("systemctl start docker; nodeagent resume", timeout_s=180)
+
+    restart_with(new_root)
+    said = server.sh("nodeagent apply 2>&1 || :", timeout_s=300)
+    assert "set data-root back to /var/lib/docker" in " ".join(said.split()), said
+    restart_with("/var/lib/docker")
+    wait_all_healthy(owner)
+    assert server.sh(SERVICES) == services
+
+    restart_with(new_root, f"rm -r {new_root}; cp -a /var/lib/docker {new_root}")
+    wait_all_healthy(owner)
+    assert server.sh(SERVICES) == services

@@ -13,6 +13,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
+from nodeagent.laptop.ssh.on_node import swarm_listing
 from nodeagent.machine.docker import socket_owner
 from nodeagent.machine.docker.engine import DockerDaemon
 from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
@@ -140,6 +141,12 @@ def test_no_request_reaches_a_second_engine(machine, send):
     with pytest.raises((HostError, OtherEngineError), match="a second Engine has taken"):
         send()
     assert requests() == ["/_ping", "/info"]
+
+
+def test_a_listing_for_the_laptop_names_the_second_engine(machine):
+    machine.start("second.service")
+    Path("systemctl").write_text("#!/bin/sh\necho active\n")
+    assert "a second Engine has taken" in swarm_listing()["other_engine"]
 
 
 def test_the_system_engine_is_not_checked(machine):
