@@ -41,7 +41,7 @@ _BESIDE = (
 
 #: The unit of docker-ce: moby/moby docker-v29.7.2, contrib/init/systemd/docker.service. Unlike
 #: Debian's, it reads no file with variables of the environment.
-_UNIT = """\
+UNIT = """\
 [Unit]
 Description=Docker Application Container Engine
 After=network-online.target nss-lookup.target docker.socket firewalld.service containerd.service
@@ -146,7 +146,7 @@ def install_engine(dockerd: Path, root: Path) -> None:
             (root / directory / name).unlink(missing_ok=True)
         shutil.copy(program, root / "usr/bin" / name)
         _replace_in_packages(name, root)
-    (root / "usr/lib/systemd/system/docker.service").write_text(_UNIT, encoding="utf-8")
+    (root / "usr/lib/systemd/system/docker.service").write_text(UNIT, encoding="utf-8")
     init_script = root / "etc/init.d/docker"  # a purge runs it, and fails if it finds no dockerd
     init_text = init_script.read_text("utf-8").replace("DOCKERD=/usr/sbin/", "DOCKERD=/usr/bin/")
     init_script.write_text(init_text, encoding="utf-8")

@@ -25,7 +25,7 @@ LISTS = (
     "main/i18n/Translation-en.xz",
     "main/source/Sources.xz",
 )
-WANTED = ("docker.io", "nftables")  # with all that they recommend
+WANTED = ("docker.io", "nftables", "pigz")  # with all that they recommend; docker-ce does pigz
 SOURCES = "".join(
     f"{kind} http://{GATEWAY}:{HTTP_PORT}/debian {SUITE} main\n" for kind in ("deb", "deb-src")
 )

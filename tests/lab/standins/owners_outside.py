@@ -134,7 +134,7 @@ def _write_sources(top: Path) -> None:
         "unsigned": (good, ""),
     }
     hashes_text = f"SHA256:\n {hashlib.sha256(index.encode()).hexdigest()} {len(index)} Packages\n"
-    with _gpg() as gpg:
+    with empty_gpg() as gpg:
         in_2020 = (*gpg, "--faked-system-time=20200101T000000!", "--passphrase=")
         for key in ("current", "former", "unknown"):
             run(*in_2020, "--quick-generate-key", key, "ed25519", "sign", "never")
@@ -158,7 +158,7 @@ def _write_sources(top: Path) -> None:
 
 
 @contextlib.contextmanager
-def _gpg() -> Iterator[tuple[str, ...]]:
+def empty_gpg() -> Iterator[tuple[str, ...]]:
     """The command of a gpg without keys."""
     with tempfile.TemporaryDirectory() as home:
         try:

@@ -15,6 +15,7 @@ import threading
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 SYSLOG_PORT = 6514
 #: The file with key and certificate, for each port that has TLS.
@@ -27,7 +28,7 @@ class Files(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        file = Path(self.headers.get("Host", ""), self.path.lstrip("/")).absolute()
+        file = Path(self.headers.get("Host", ""), unquote(self.path).lstrip("/")).absolute()
         if ".." in file.parts or Path.cwd() not in file.parents or not file.is_file():
             self.send_error(404)
             return
