@@ -435,6 +435,7 @@ def unusable_repository(cause: str) -> BootstrapError:
     """Return that error. The repository is removed, or every `apt-get update` would fail too."""
     if not has_package(DOCKER_PACKAGE):
         remove_repository()
+    cause = cause.replace("is not signed.", "is not signed with Docker's key.")  # apt omits that
     return BootstrapError(f"Docker's apt repository cannot be used ({OTHER_SOURCE}): {cause}")
 
 

@@ -509,6 +509,7 @@ write_files:
     def unusable_repository(cause: str) -> BootstrapError:
         if not has_package(DOCKER_PACKAGE):
             remove_repository()
+        cause = cause.replace("is not signed.", "is not signed with Docker's key.")  # apt omits that
         return BootstrapError(f"Docker's apt repository cannot be used ({OTHER_SOURCE}): {cause}")
 
 

@@ -109,7 +109,7 @@ def test_a_refused_repository_is_not_retried_and_is_removed(
         (tmp_path / "docker/debian/dists/trixie").mkdir(parents=True)
         (tmp_path / "docker/debian/dists/trixie/Release").write_text("Suite: trixie\n")
     monkeypatch.setattr(switch.bootstrap, "time", type("Clock", (), {"monotonic": int}))  # no sleep
-    cause = "is not signed" if is_there else "does not have a Release file"
+    cause = "is not signed with Docker's key" if is_there else "does not have a Release file"
     assert cause in refusal(switch.bootstrap, 300)
     assert apt_files(tmp_path) == {}
 
