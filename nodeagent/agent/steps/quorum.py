@@ -42,7 +42,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.drain_records import DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
-from nodeagent.shared.records.recovery_records import laptop_command, restore_command
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -369,8 +369,9 @@ def _wait_for_servers(
     """Wait for more servers; `missing` are the addresses in `join` at which there is no member."""
     details = f"; not seen: {', '.join(missing)}" if missing else ""
     if state.had_quorum and server_count < spec.majority:
-        command = laptop_command(spec.cluster) if server_count else restore_command(spec.cluster)
-        details += f"; if servers are permanently lost, on your computer: {command}"
+        details += (
+            f"; if servers are permanently lost, on your computer: {laptop_command(spec.cluster)}"
+        )
     alive = f"{server_count} of {spec.servers} servers are alive"
     waiting = wait("Consul's quorum", private=f": {alive}{details}")
     if state.is_alone:
