@@ -347,10 +347,12 @@ def _find_suspects(result: Result, finding: Finding, diff: BaselineDiff) -> list
     """Return the changes that may have caused a result's finding, the likeliest first."""
     names = (*finding.keywords.split(), finding.service, *finding.nodes)
     quoted_names = [f'"{name}"' for name in names]  # see _is_named_in
-    finding_text = " ".join((finding.cause, *finding.evidence, *quoted_names))
+    finding_text = " ".join((finding.cause, *finding.evidence, finding.keywords, *quoted_names))
     topics = _topics_for(result)
-    if finding.run:
+    if finding.run and finding.run.worked_at:
         return _rank_changes(_changes_during(finding.run, diff), finding_text, topics)
+    if finding.run:
+        topics = ()  # it has never worked, so a change counts only if the error points to it
     dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
     suspects = _rank_changes(diff["since"], f"{finding_text} {dependencies}", topics)
     if result.check.layer == "unit":
@@ -373,8 +375,6 @@ def _find_suspects(result: Result, finding: Finding, diff: BaselineDiff) -> list
 
 def _changes_during(run: FailedRun, diff: BaselineDiff) -> list[ReportedChange]:
     """Return the changes that are still in effect, from a job's last success up to its failure."""
-    if not run.worked_at:
-        return []
     found = [each for each in diff["since"] if each["subject"] not in changes.VERSIONED_SUBJECTS]
     for change in diff["earlier"]:
         start, end = change.get("in_effect", (0.0, change["at"]))
@@ -409,7 +409,7 @@ def _with_suspects(finding: Finding, suspects: Sequence[Suspect], diff: Baseline
     after: list[str] = []
     for suspect in suspects[:MAX_LINKED_CHANGES]:
         lines = after if suspect.likelihood == Likelihood.POSSIBLE else before
-        lines += filter(None, (_evidence(suspect, diff), reverts.describe_rewriter(suspect.change)))
+        lines += _evidence(suspect, diff)
     if len(suspects) > MAX_LINKED_CHANGES:
         after.append(f"{len(suspects) - MAX_LINKED_CHANGES} more changes may have caused it")
     look = finding.look
@@ -517,19 +517,28 @@ def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     return bool(re.search(pattern, finding_text))
 
 
-def _evidence(suspect: Suspect, diff: BaselineDiff) -> str:
-    """Return when and how something has changed. A file's lines follow, the likeliest first."""
+def _evidence(suspect: Suspect, diff: BaselineDiff) -> list[str]:
+    """Return when and how something has changed, and who writes it if it is a file.
+
+    Each changed line is an item, the likeliest first, because the laptop removes line breaks.
+    """
     change = suspect.change
-    text = change["sentence"]
-    if lines := list(dict.fromkeys((*suspect.lines, *change.get("lines", ())))):
-        shown = lines[:MAX_SHOWN_LINES]
-        if len(lines) > len(shown):
-            shown.append(f"and {len(lines) - len(shown)} more lines")
-        text = "\n".join((text.partition(": ")[0], *shown))
+    lines = list(dict.fromkeys((*suspect.lines, *change.get("lines", ()))))
+    summary = change["sentence"].partition(": ")[0] if lines else change["sentence"]
+    evidence = [f"{_when_changed(change, diff)}: {summary}"]
+    for line in lines[:MAX_SHOWN_LINES]:
+        evidence.append(f"{'added' if line.startswith('+') else 'removed'} line `{line[1:]}`")
+    if len(lines) > MAX_SHOWN_LINES:
+        evidence.append(f"{len(lines) - MAX_SHOWN_LINES} more lines have changed")
+    if rewriter := reverts.describe_rewriter(change):
+        evidence.append(rewriter)
+    return evidence
+
+
+def _when_changed(change: ReportedChange, diff: BaselineDiff) -> str:
     if diff["sibling"]:
         # The peer may have failed or been removed since it published its digest.
-        then = format_time(diff["well_at"])
-        return f"unlike on {diff['sibling']} when it was healthy, at {then}: {text}"
+        return f"unlike on {diff['sibling']} when it was healthy, at {format_time(diff['well_at'])}"
     if change["at"]:
-        return f"changed at {format_time(change['at'])}: {text}"
-    return f"changed since {format_time(diff['well_at'])}: {text}"
+        return f"changed at {format_time(change['at'])}"
+    return f"changed since {format_time(diff['well_at'])}"

@@ -22,6 +22,7 @@ from tests.lab.scenarios.volumes import Owner
 
 LINE = f"{GATEWAY} nas"
 CAUSE = "/etc/hosts has changed, and since then restic cannot open the repository"
+REMOVED = f"removed line `{LINE}`"
 BACK_UP = "nodeagent backup demo --now"
 
 
@@ -67,7 +68,7 @@ def lose_the_name(owner: Owner, name: str) -> dict[str, Any]:
     reboot(owner, name)  # `diagnose` says OK, because nothing has failed yet
     assert LINE not in owner[name].read("/etc/hosts")
     owner.laptop.type(BACK_UP)
-    words = (CAUSE, f"-{LINE}", "cloud-init", "manage_etc_hosts", HOSTS_TEMPLATE)
+    words = (CAUSE, REMOVED, "cloud-init", "manage_etc_hosts", HOSTS_TEMPLATE)
     return finding_with(owner[name], "swarm.volumes", *words)
 
 
@@ -91,6 +92,7 @@ def test_the_laptop_names_it_for_a_worker(owner: Owner) -> None:
     lose_the_name(owner, "worker1")
     printed = owner.laptop.type("nodeagent diagnose demo")
     assert " ".join(printed.split()).startswith(f"WARN worker1: swarm.volumes: {CAUSE}")
+    assert f"seen: {REMOVED}\n" in printed
     assert volumes.STORAGE_PASSWORD not in printed
     report = json.loads(owner.laptop.type("nodeagent diagnose demo --json").rpartition("exit ")[0])
     [command] = report["findings"][0]["fix"]

@@ -97,8 +97,9 @@ def test_the_lost_line_is_named_and_the_fix_restores_it_in_the_template_too(
     node.edit(HOSTS, RENDERED, NOW - 3000, is_recorded=is_recorded)
     finding = node.first(failed_backup())
     assert finding.cause.startswith("/etc/hosts has changed, and since then restic cannot open")
-    assert finding.evidence[0].endswith("/etc/hosts was edited\n-10.0.0.9 nas")
-    assert f"cloud-init at each boot, from {HOSTS_TEMPLATE}" in finding.evidence[1]
+    assert finding.evidence[0].endswith(": /etc/hosts was edited")
+    assert finding.evidence[1] == "removed line `10.0.0.9 nas`"
+    assert f"cloud-init at each boot, from {HOSTS_TEMPLATE}" in finding.evidence[2]
     revert, retry = finding.fix
     assert (retry.command, finding.risk) == ("nodeagent backup --now", "safe")
 
@@ -113,6 +114,11 @@ def test_the_lost_line_is_named_and_the_fix_restores_it_in_the_template_too(
         assert host.files.read(Path(HOSTS)) == WITH_NAS
         assert host.files.read(Path(HOSTS_TEMPLATE)) == f"{TEMPLATE}10.0.0.9 nas\n"
         node.edit(HOSTS, WITH_NAS, NOW + 60)
+
+
+def test_a_first_backup_misses_the_lost_line_too(node: Node) -> None:
+    node.edit(HOSTS, RENDERED, NOW - 3000)
+    assert "--revert /etc/hosts" in node.first(failed_backup(worked_at=0)).fix[0].command
 
 
 def test_a_worker_gets_no_command_for_a_server(node: Node) -> None:
@@ -133,16 +139,16 @@ def test_the_cluster_backup_that_was_not_sent_has_the_same_cause(node: Node) -> 
 def test_the_line_is_found_behind_a_later_edit_and_among_many(node: Node) -> None:
     node.edit(HOSTS, RENDERED, NOW - 3000)
     node.edit(HOSTS, RENDERED + "".join(f"10.1.0.{i} h{i}\n" for i in range(60)), NOW - 2000)
-    lines = node.first(failed_backup()).evidence[0].splitlines()
-    assert lines[1:3] == ["-10.0.0.9 nas", "+10.1.0.0 h0"]
-    assert len(lines) == baseline.MAX_SHOWN_LINES + 2
+    lines = node.first(failed_backup()).evidence
+    assert lines[1:3] == ("removed line `10.0.0.9 nas`", "added line `10.1.0.0 h0`")
+    assert lines[baseline.MAX_SHOWN_LINES + 1] == "53 more lines have changed"
 
 
 @pytest.mark.parametrize(
     ("edits", "fault"),
     [
         pytest.param({}, failed_backup(REFUSED), id="it-has-worked-since-the-line-was-added"),
-        pytest.param({3000: RENDERED}, failed_backup(worked_at=0), id="it-has-never-worked"),
+        pytest.param({}, failed_backup(REFUSED, worked_at=0), id="it-has-never-worked"),
         pytest.param({3000: RENDERED, 500: WITH_NAS}, failed_backup(), id="reverted-already"),
         pytest.param(
             {3000: RENDERED, 2000: WITH_NAS}, failed_backup(REFUSED), id="reverted-before-it-failed"
