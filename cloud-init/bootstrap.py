@@ -165,6 +165,9 @@ def get_packages(
             patience_s = ATTENDED_PATIENCE_S if "NODEAGENT_ATTENDED" in os.environ else PATIENCE_S
             apt_install(packages, config.get("engine", ""), patience_s, pending)
             pending.unlink(missing_ok=True)
+        except BootstrapError as error:
+            pending.write_text(f"Failed: {error}\n", "utf-8")  # for the node's status
+            raise
         finally:
             os.close(lock)
 

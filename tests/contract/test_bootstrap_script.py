@@ -330,6 +330,7 @@ def test_where_apt_fails_the_agent_knows_until_the_script_has_succeeded(tmp_path
     done, _ = bootstrap_with_apt(tmp_path, at_install="exit 100", script=str(script))
     assert (done.returncode, pending.exists(), script.exists()) == (1, True, True)
     assert "could not install docker.io: exit status 100" in done.stderr
+    assert pending.read_text() == "Failed: could not install docker.io: exit status 100\n"
     # Its owner has installed an Engine of his own meanwhile.
     done, calls = bootstrap_with_apt(tmp_path, has=("dockerd",), script=str(script))
     assert (done.returncode, pending.exists(), script.exists()) == (0, False, False)

@@ -17,6 +17,7 @@ from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.spec import NodeSpec
 
 APT_POLL_S = 3.0  # rounds would take CPU time from apt, whose exit wakes the agent anyway
+MAX_FAILURE_LENGTH = 300  # with the fix, that fits into a status
 ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node
 
 
@@ -50,8 +51,10 @@ def _check_packages(files: Files) -> Plan | None:
         errors = re.findall(r"^E: .*", files.read(paths.PACKAGES_PENDING) or "", re.MULTILINE)
         cause = f", which is retrying after: {safe_line(redact(errors[0]))}" if errors else ""
         return wait("apt to install this machine's packages", private=cause, poll_s=APT_POLL_S)
+    failures = re.findall(r"^Failed: (.*)", files.read(paths.PACKAGES_PENDING) or "", re.MULTILINE)
+    cause = f": {safe_line(failures[0], MAX_FAILURE_LENGTH)}" if failures else ""
     return block(
-        "apt has not finished installing this machine's packages",
+        f"apt has not finished installing this machine's packages{cause}",
         fix=f"sh {paths.CLOUD_INIT_SCRIPT}",
     )
 

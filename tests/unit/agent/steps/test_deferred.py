@@ -74,3 +74,11 @@ def test_the_wait_names_the_error_after_which_apt_tries_again() -> None:
     step = after_packages(Step("engine", (), half_there, lambda _, state: done(state)))
     plan = step.diff(machine.spec, step.observe(machine.spec, machine.host))
     assert plan_lines(plan) == [f"{WAITS}, which is retrying after: E: Failed to fetch"]
+
+
+def test_the_block_names_the_error_with_which_apt_has_failed() -> None:
+    machine = World().machine(make_spec(), "10.10.0.11")
+    machine.files.texts[PENDING] = "Failed: Docker's apt repository cannot be used\n"
+    step = after_packages(Step("engine", (), half_there, lambda _, state: done(state)))
+    plan = step.diff(machine.spec, step.observe(machine.spec, machine.host))
+    assert plan.blocked.endswith("packages: Docker's apt repository cannot be used")
