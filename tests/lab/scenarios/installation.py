@@ -58,7 +58,7 @@ def refused(machine: Machine) -> str:
 
 
 def assert_nothing_is_installed(machine: Machine) -> None:
-    names = ("node.yaml", "secrets.json", "bootstrap.json", "bootstrap.py")
+    names = ("node.yaml", "secrets.json", "bootstrap.json", "bootstrap.py", "docker.asc")
     staged = {str(paths.USER_DATA_FILES / name) for name in names}
     assert set(machine.sh("find /opt/nodeagent -type f").splitlines()) == staged
     assert machine.sh(f"stat -c %a {paths.USER_DATA_FILES}/secrets.json") == "600"
