@@ -21,6 +21,8 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.cluster_backups.schedule import BackupTimer
 from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.agent.features.heartbeat import HeartbeatTimer
+from nodeagent.agent.features.listeners.report import ListenerReporter
+from nodeagent.agent.features.listeners.thread import ListenersThread
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
 from nodeagent.agent.features.ports import PortKnocker
 from nodeagent.agent.features.self_test import SelfTestTimer
@@ -103,20 +105,25 @@ def run(loop: Loop, node_spec: Spec) -> None:
         port_knocker = PortKnocker(host)
         port_knocker.update_targets(node_spec)  # the first round needs the servers already
         failures = FailuresThread(local_host.local_host())
+        listeners = ListenersThread(ListenerReporter(local_host.local_host()))
         registrar, publisher = _make_service_discovery(loop.wakeups.wake, failures.on_swarm_event)
         shutdown_drain = ShutdownDrain(local_host.local_host(), TerminationNoticePoller().poll)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
+        def on_reports() -> None:
+            failures.on_consul_event()
+            listeners.on_consul_event()
+
         def start_background_threads() -> None:
-            for run_one in (registrar.run, publisher.run, failures.run, shutdown_drain.run):
-                threading.Thread(target=run_one, args=(never,), daemon=True).start()
+            for each in (registrar, publisher, failures, listeners, shutdown_drain):
+                threading.Thread(target=each.run, args=(never,), daemon=True).start()
             wakeups.watch(
                 host,
                 node_spec,
                 never,
                 loop.wakeups,
                 wake_registrar=registrar.request_resync,
-                wake_publisher=failures.on_consul_event,
+                wake_publisher=on_reports,
             )
 
         dns_server = ExternalDns(host.files, partial(_make_dns_relay, host.files))
@@ -127,6 +134,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             registrar.after_round,
             publisher.after_round,
             failures.after_round,
+            listeners.after_round,
             shutdown_drain.after_round,
             dns_server.after_round,
             SelfTestTimer(host).after_round,

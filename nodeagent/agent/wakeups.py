@@ -50,7 +50,7 @@ class Readers:
     """The parts of the agent that depend on some keys."""
 
     steps: frozenset[str] = frozenset()  # by name
-    has_publisher: bool = False  # the thread of agent/features/service_failures/thread.py
+    has_publisher: bool = False  # the threads of the features service_failures and listeners
 
 
 class Wakeups:
@@ -279,12 +279,12 @@ def _steps_for(keys: KvKeys, key: str) -> frozenset[str]:
 def _publisher_keys(keys: KvKeys, key: str) -> tuple[str, ...]:
     """Return the keys about failing services, for the node that `key` may refer to."""
     asked_node = key.removesuffix("/asked").rpartition("/")[2]
-    reports = keys.task_reports(keys.node_of(key))
-    return (keys.service_failures, reports, keys.diagnosis_request(asked_node))
+    reports = (keys.task_reports(keys.node_of(key)), keys.listeners(keys.node_of(key)))
+    return (keys.service_failures, *reports, keys.diagnosis_request(asked_node))
 
 
 def _diagnose_keys(keys: KvKeys, node: str) -> tuple[str, ...]:
     """Return the keys that are written for `diagnose`, on which no step depends."""
     peer_digests = (keys.peer_digest("server"), keys.peer_digest("worker"))
     own_keys = (keys.changes(node), keys.offered_digest(node), keys.diagnosis(node))
-    return (*own_keys, *peer_digests, keys.drained_nodes)
+    return (*own_keys, *peer_digests, keys.drained_nodes, keys.served, keys.silent_services)

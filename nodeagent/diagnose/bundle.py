@@ -19,6 +19,7 @@ from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.services.failures import ServiceFailure
 from nodeagent.diagnose.services.on_worker import describe_code
+from nodeagent.diagnose.services.serving import SILENCES
 from nodeagent.diagnose.services.tasks import SERVICES
 from nodeagent.diagnose.use.containers import CONTAINERS
 from nodeagent.machine import input_file
@@ -82,13 +83,21 @@ def pack(facts: Facts, verdict: JsonObject) -> str:
 def without_application_logs(facts: Facts) -> Facts:
     """Return the facts without what containers and their health checks have printed."""
     sources, unknown = dict(facts.sources), dict(facts.unknown)
-    for name, reduce in ((SERVICES.name, _reduce_services), (CONTAINERS.name, _reduce_containers)):
+    for name, reduce in (
+        (SERVICES.name, _reduce_services),
+        (CONTAINERS.name, _reduce_containers),
+        (SILENCES.name, _reduce_silences),
+    ):
         try:
             if name in sources:
                 sources[name] = reduce(sources.pop(name))
         except (ValueError, TypeError, KeyError):
             unknown[name] = "it is damaged in the bundle that was read"
     return Facts(sources, unknown)
+
+
+def _reduce_silences(silences: Any) -> list[JsonObject]:
+    return [each | {"log_lines": [LEFT_OUT]} for each in silences]
 
 
 def _reduce_containers(containers: Any) -> Any:

@@ -33,7 +33,7 @@ from nodeagent.diagnose.network import (
     routes,
     rules,
 )
-from nodeagent.diagnose.services import connections, spread, tasks
+from nodeagent.diagnose.services import connections, serving, spread, tasks
 from nodeagent.diagnose.swarm import classic as classic_swarm
 from nodeagent.diagnose.swarm import data, membership, nodes, overlay, vanished
 from nodeagent.diagnose.units import facts as units_facts
@@ -139,7 +139,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     names.CLUSTER_NAMES,
     images.DAMAGED_IMAGES,
     listeners.DEAD_PORTS,
-    listeners.TASK_LISTENERS,
+    serving.SILENCES,
     use_containers.CONTAINERS,
     use_containers.LINGERING,
     aside.OUT_OF_SERVICE,
@@ -251,5 +251,6 @@ CHECKS: tuple[Check, ...] = (
     *use_packages.CHECKS,
     *aside.CHECKS,
     *listeners.CHECKS,
+    *serving.CHECKS,
     *connections.CHECKS,
 )

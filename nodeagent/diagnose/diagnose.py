@@ -26,6 +26,7 @@ from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.network.firewall import DROPPED
 from nodeagent.diagnose.network.packet_size import NARROW_PATHS
 from nodeagent.diagnose.services.connections import TROUBLE
+from nodeagent.diagnose.services.serving import SILENCES
 from nodeagent.diagnose.services.tasks import SERVICES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Files
@@ -76,9 +77,9 @@ def without_failures_elsewhere(facts: Facts) -> Facts:
             if not each["is_elsewhere"] and each["failure"].get("severity") != "info"
         ]
         sources[SERVICES.name] = {**services, "failures": own_failures}
-    troubles = facts.known(TROUBLE)
-    if troubles:
-        sources[TROUBLE.name] = [each for each in troubles if not each["is_elsewhere"]]
+    for name in (TROUBLE.name, SILENCES.name):
+        if found := facts.get(name):
+            sources[name] = [each for each in found if not each["is_elsewhere"]]
     return Facts(sources, facts.unknown)
 
 

@@ -25,6 +25,7 @@ from nodeagent.diagnose.services.trouble import (
 )
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
 from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, safe
+from nodeagent.shared.volumes.mounts import overlaps_in_updates
 
 _ABOUT_PEERS_SOCKETS = ("refused", "other-network", "other-port", "loopback")
 
@@ -41,6 +42,8 @@ def _check_connections(facts: Facts) -> Iterator[Finding]:
             peer_failure = _failure_of(facts, trouble["peer"])
             severity, is_transient = "warn", not peer_failure
             evidence.append(peer_failure)
+        # A restart does not help while the service still cannot reach what it needs.
+        explains = ("use.serving",) if severity == "fail" and trouble["is_service"] else ()
         yield Finding(
             cause=f"{fields['client']} {wording.cause.format_map(fields)}",
             evidence=tuple(filter(None, (*_network_evidence(trouble), *evidence))),
@@ -54,7 +57,7 @@ def _check_connections(facts: Facts) -> Iterator[Finding]:
             confidence="likely" if trouble.get("is_inferred") else "proved",
             is_transient=is_transient,
             # Its fix would hold the task to the node that lacks the data.
-            explains=("swarm.data",) if trouble["kind"] == "data-left" else (),
+            explains=("swarm.data",) if trouble["kind"] == "data-left" else explains,
         )
 
 
@@ -163,7 +166,7 @@ def _find_trouble(context: Context) -> list[Trouble]:
         if (each["client"], each.get("host")) not in known
     ]
     services = context.cached(list_services) or ()
-    overlapping = {each.name for each in services if writers.overlaps_in_updates(each)}
+    overlapping = {each.name for each in services if overlaps_in_updates(each)}
     for trouble in (*unlogged, *found):
         if names := overlapping.intersection((trouble["client"], trouble.get("peer"))):
             trouble["overlapping"] = sorted(names)

@@ -16,7 +16,8 @@ from nodeagent.diagnose.services.inventory import Inventory, KnownContainer
 from nodeagent.diagnose.services.logs import Endpoint
 from nodeagent.diagnose.services.names import PeerResolver
 from nodeagent.diagnose.services.trouble import Trouble
-from nodeagent.diagnose.use.listeners import FIRST_EPHEMERAL_PORT, STARTUP_S, read_listeners
+from nodeagent.diagnose.use.listeners import STARTUP_S, read_listeners
+from nodeagent.machine.linux.proc_net import FIRST_EPHEMERAL_PORT
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.volumes.mounts import local_mounts
 

@@ -41,7 +41,7 @@ from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes.mounts import local_mounts
+from nodeagent.shared.volumes.mounts import exclusive_data, local_mounts
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
 SETTLE_S = 60.0  # for nodes to report to a new leader, and for a task that was killed to end
@@ -395,7 +395,7 @@ def _check_host_ports(
 
 def _advice_on_replicas(service: SwarmService, way_to_share_a_node: str) -> Advice:
     note = f"scale it down, add nodes, or {way_to_share_a_node}"
-    if data := writers.exclusive_data(service):
+    if data := exclusive_data(service):
         note = f"scale it down: two tasks on one node would write to the same {data}"
     return Advice(notes=(note,))
 

@@ -22,7 +22,9 @@ from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.findings import DATA_CHECK, Check, Finding, Result, Verdict
 from nodeagent.shared.fixes import A_SERVER, Fixes, restarts
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
+from nodeagent.shared.records.listener_records import NodeListeners
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK, ServiceVerdict, select_results
+from nodeagent.shared.volumes.mounts import overlaps_in_updates
 
 ACKNOWLEDGE_S = 5.0  # for an agent that runs
 POLL_S = 0.25
@@ -46,9 +48,7 @@ def with_task_nodes(
     unknown = ""
     overlapping: set[str] = set()
     try:
-        overlapping = {
-            s.name for s in host.engine.swarm_services() if writers.overlaps_in_updates(s)
-        }
+        overlapping = {s.name for s in host.engine.swarm_services() if overlaps_in_updates(s)}
         services_by_node = _services_by_node(host, own.names)
         nodes = sorted(set(services_by_node) - {short_hostname(host.network.hostname())})
         answers = ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
@@ -97,7 +97,8 @@ def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> Servi
     try:
         by_node = _services_by_node(host, peers)
         node_by_peer = {peer: node for node in sorted(by_node) for peer in by_node[node]}
-        answers = ask(host, keys, set(node_by_peer.values())) if node_by_peer else {}
+        entries = host.consul.get(keys.nodes)
+        ids = {service.name: service.id for service in host.engine.swarm_services()}
     except HostError:
         return own
     results = []
@@ -107,12 +108,12 @@ def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> Servi
             results.append(result)
             continue
         node = node_by_peer[finding.peer]
-        listeners = answers.get(node, NodeDiagnosis()).listeners.get(finding.peer)
+        report = NodeListeners.parse(entries.get(keys.listeners(node), ABSENT).value)
         said = f"{node} has not said what listens in {finding.peer}"
-        if listeners is not None:
-            said = (
-                f"{node} reports that {finding.peer} listens on {', '.join(listeners) or 'no port'}"
-            )
+        for task in report.by_task.values():
+            if task.service_id == ids.get(finding.peer):
+                endpoints = ", ".join(task.endpoints) or "no port"
+                said = f"{node} reports that {finding.peer} listens on {endpoints}"
         evidence = (safe_line(said), *finding.evidence)
         results.append(replace(result, finding=replace(finding, evidence=evidence, look=())))
     return replace(own, verdict=replace(own.verdict, results=tuple(results)))

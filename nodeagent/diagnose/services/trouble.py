@@ -42,7 +42,7 @@ class Trouble(TypedDict, total=False):
     ports: list[int]  # on which the peer listens
     constraints: list[str]  # that the fix adds; absent if there is no fix
     has_data: bool  # a new task might start without it
-    overlapping: list[str]  # the client and the peer, if `writers.overlaps_in_updates`
+    overlapping: list[str]  # the client and the peer, if `overlaps_in_updates`
     path: str
     detail: str
     advice: str

@@ -12,18 +12,10 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, is_concurrent, local_mounts
+from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, exclusive_data, overlaps_in_updates
 
 _UPDATE = "docker service update --detach"
 _OUR_LABELS = f"{NODE_LABELS}nodeagent."
-
-
-def exclusive_data(service: SwarmService) -> str:
-    """Name a mount that only one of its tasks may write to, as `volume db`; "" for none."""
-    written = [mount for mount in local_mounts(service) if not mount.is_read_only]
-    if not written or is_concurrent(service):
-        return ""
-    return f"{'path' if written[0].kind == 'bind' else 'volume'} {written[0].source}"
 
 
 def explain_surplus_replicas(swarm: SwarmListing, service: SwarmService) -> Explanation | None:
@@ -69,11 +61,6 @@ def with_one_writer(swarm: SwarmListing, service: SwarmService, why: Explanation
     if is_updated and (surplus := explain_surplus_replicas(swarm, service)):
         return replace(why, evidence=(*why.evidence, surplus.cause), fix=(*surplus.fix, *fix))
     return replace(why, fix=fix)
-
-
-def overlaps_in_updates(service: SwarmService) -> bool:
-    """Whether an update would start a new writer before it stops the old one."""
-    return service.update_order == "start-first" and bool(exclusive_data(service))
 
 
 def stopping_first(fix: Fix) -> Fix:

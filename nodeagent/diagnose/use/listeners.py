@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
-from nodeagent.agent.features.service_failures.answers import LISTENERS_SOURCE
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
@@ -17,7 +16,12 @@ from nodeagent.diagnose.engine.data_root import container_directory, running_con
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine_if_up, try_engine_query
 from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.proc_net import LISTENING_STATES, Socket, parse_listeners
+from nodeagent.machine.linux.proc_net import (
+    FIRST_EPHEMERAL_PORT,
+    LISTENING_STATES,
+    Socket,
+    parse_listeners,
+)
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     Facts,
@@ -32,7 +36,6 @@ from nodeagent.shared.findings import (
 STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set themselves up
 MAX_CONTAINERS = 100
 MAX_REPORTED = 10  # containers
-FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on is a client's
 INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
 
 
@@ -97,7 +100,7 @@ def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPo
             continue
         protocol = target.protocol or "tcp"
         others = {each.port for each in listeners[protocol] if not each.address.is_loopback}
-        if protocol == "udp":
+        if protocol == "udp":  # a socket on an ephemeral port is a client's
             others = {port for port in others if port < FIRST_EPHEMERAL_PORT}
         yield {
             "container": container["name"],
@@ -163,21 +166,6 @@ def _has_started(context: Context, container: StoredContainer) -> bool:
 
 
 DEAD_PORTS = FactSource("try.listeners", _find_dead_ports, is_slow=True)
-
-
-def _task_listeners(context: Context) -> dict[str, list[str]]:
-    """Return, for each service, the TCP `ADDRESS:PORT`s on which one of its tasks here listens."""
-    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
-        return {}
-    pids = {each["service"]: each["pid"] for each in running_containers(context) if each["service"]}
-    return {
-        service: sorted({each.endpoint for each in read_listeners(context, pid, "tcp")})
-        for service, pid in list(pids.items())[:MAX_CONTAINERS]
-    }
-
-
-# No check on this node uses it. A server requests it (services/task_nodes.py).
-TASK_LISTENERS = FactSource(LISTENERS_SOURCE, _task_listeners, is_slow=True)
 
 
 def _check_listeners(facts: Facts) -> Iterator[Finding]:

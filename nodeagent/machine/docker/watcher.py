@@ -89,7 +89,7 @@ class ContainerWatcher:
 
     def watch(self, report: ContainersCallback, stop: threading.Event) -> None:
         while not stop.is_set():
-            directories = _containers_directories(self._data_root())
+            directories = containers_directories(self._data_root())
             try:
                 with INotify() as inotify:
                     files = _ContainerFiles(directories, inotify)
@@ -121,7 +121,7 @@ class ContainerWatcher:
                 timeout=(HEALTH_INTERVAL_S if has_health else RESCAN_INTERVAL_S) * 1000
             )
             files.handle_events(events)
-            if not events and directories != _containers_directories(self._data_root()):
+            if not events and directories != containers_directories(self._data_root()):
                 return
 
     def _with_health(self, running: Running) -> Running:
@@ -179,7 +179,7 @@ def _apply_health(container: RunningContainer, healthy: frozenset[str]) -> Runni
     return replace(container, health="unhealthy") if container.health == "healthy" else container
 
 
-def _containers_directories(data_root: Path) -> Sequence[Path]:
+def containers_directories(data_root: Path) -> Sequence[Path]:
     """Return the directories that have a subdirectory for each container.
 
     With `userns-remap` the Engine keeps its data below a directory named UID.GID.

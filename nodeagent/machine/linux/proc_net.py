@@ -49,6 +49,7 @@ def parse_routes(table: str) -> list[Route]:
 
 #: The state of a socket that listens: TCP_LISTEN, and TCP_CLOSE for UDP, which has no such state.
 LISTENING_STATES = {"tcp": 0x0A, "udp": 0x07}
+FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range, from which the kernel chooses ports
 EMBEDDED_DNS = "127.0.0.11"  # the Engine's own sockets in a container
 _ENDPOINT = r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})"
 _ROW = re.compile(rf"(?m)^ *\d+: {_ENDPOINT} {_ENDPOINT} ([0-9A-F]{{2}}) ")

@@ -83,6 +83,21 @@ class KvKeys:
         return f"{self.prefix}worker/service-failures"
 
     @property
+    def served(self) -> str:
+        """The services whose tasks have accepted connections: see listener_records.py."""
+        return f"{self.prefix}services/served"
+
+    @property
+    def silent_services(self) -> str:
+        """The services whose tasks no longer accept connections."""
+        return f"{self.prefix}worker/silent-services"
+
+    @property
+    def nodes(self) -> str:
+        """The prefix of all nodes' own keys."""
+        return f"{self.prefix}nodes/"
+
+    @property
     def releases(self) -> str:
         """The prefix of the releases of nodeagent that servers offer to all nodes."""
         return f"{self.prefix}worker/releases/"
@@ -327,6 +342,10 @@ class KvKeys:
     def task_reports(self, node: str) -> str:
         """What this node knows about the failed tasks that the servers ask about."""
         return f"{self.node_prefix(node)}task-reports"
+
+    def listeners(self, node: str) -> str:
+        """What listens in each task of this node."""
+        return f"{self.node_prefix(node)}listeners"
 
     def diagnosis_request(self, node: str) -> str:
         """When a server has last asked this node to diagnose itself."""

@@ -175,6 +175,19 @@ def writes_to(service: SwarmService, source: str) -> bool:
     return any(mount.data_name == source for mount in mounts)
 
 
+def exclusive_data(service: SwarmService) -> str:
+    """Name a mount that only one of its tasks may write to, as `volume db`; "" for none."""
+    written = [mount for mount in local_mounts(service) if not mount.is_read_only]
+    if not written or is_concurrent(service):
+        return ""
+    return f"{'path' if written[0].kind == 'bind' else 'volume'} {written[0].source}"
+
+
+def overlaps_in_updates(service: SwarmService) -> bool:
+    """Whether an update would start a new writer before it stops the old one."""
+    return service.update_order == "start-first" and bool(exclusive_data(service))
+
+
 def is_per_replica(mount: Mount) -> bool:
     """Whether a mount's source is a template that gives each replica its own data."""
     return re.search(r"{{[^}]*\.Task\.Slot\b", mount.source) is not None

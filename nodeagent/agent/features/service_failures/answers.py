@@ -146,8 +146,6 @@ def _with_present_space(host: Host, report: TaskReport) -> TaskReport:
 # -- Diagnosis on request
 
 DIAGNOSE_S = 40
-LISTENERS_SOURCE = "try.task_listeners"  # among the facts of a bundle
-MAX_LISTENERS = 5  # of a service
 _CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")
 
 
@@ -183,7 +181,6 @@ class NodeDiagnosis:
     request_index: int = 0
     is_done: bool = False  # if not, it only acknowledges the request
     findings: tuple[NodeFinding, ...] = ()
-    listeners: dict[str, tuple[str, ...]] = field(default_factory=dict)  # by the service
 
     @classmethod
     def parse(cls, text: str) -> NodeDiagnosis:
@@ -211,8 +208,6 @@ def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
     except HostError:
         found = NodeDiagnosis(findings=(_NOT_EXAMINED,))
     answer = replace(found, request_index=answer.request_index, is_done=True)
-    if len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
-        answer = replace(answer, listeners={})
     while len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
         answer = replace(answer, findings=answer.findings[:-1])
     host.consul.transact(Op("set", key, json_records.dump(answer)))
@@ -232,7 +227,6 @@ def _diagnose() -> NodeDiagnosis:
         findings = [
             json_records.from_json(NodeFinding, each) for each in bundle["verdict"]["checks"]
         ]
-        listeners = json_text.nested_object(bundle, "facts", "sources", LISTENERS_SOURCE)
     except (ValueError, KeyError, TypeError) as error:
         raise HostError("diagnose", "this node", "its report is cut off") from error
     # The servers explain failed tasks themselves, so the tasks' log lines need not leave this node.
@@ -240,7 +234,4 @@ def _diagnose() -> NodeDiagnosis:
     cause_ids = {each.reason for each in kept} - {TASKS_CHECK}
     causes = [each for each in findings if each.id in cause_ids and not each.service]
     unchecked = [each for each in findings if each.is_unchecked]
-    return NodeDiagnosis(
-        findings=(*unchecked, *causes, *kept)[:MAX_FINDINGS],
-        listeners={service: tuple(each[:MAX_LISTENERS]) for service, each in listeners.items()},
-    )
+    return NodeDiagnosis(findings=(*unchecked, *causes, *kept)[:MAX_FINDINGS])

@@ -91,6 +91,12 @@ def read_swarm_state(
     )
 
 
+def list_tasks(query: Query, service: SwarmService) -> list[SwarmTask]:
+    """Return the tasks of a service that should be running; raises HostError."""
+    filters = {"service": [service.id], "desired-state": ["running"]}
+    return [SwarmTask(entry) for entry in _list(query, "/tasks", filters)]
+
+
 def _is_waiting(task: SwarmTask) -> bool:
     return task.is_wanted and task.state in ("new", "pending")
 

@@ -1,0 +1,1 @@
+"""Records which services accept connections, and notices those that no longer do."""
