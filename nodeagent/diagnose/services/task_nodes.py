@@ -97,7 +97,8 @@ def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> Servi
     try:
         by_node = _services_by_node(host, peers)
         node_by_peer = {peer: node for node in sorted(by_node) for peer in by_node[node]}
-        entries = host.consul.get(keys.nodes)
+        report_keys = set(map(keys.listeners, node_by_peer.values()))
+        entries = host.consul.get(*report_keys) if report_keys else {}
         ids = {service.name: service.id for service in host.engine.swarm_services()}
     except HostError:
         return own

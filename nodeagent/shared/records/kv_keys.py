@@ -93,11 +93,6 @@ class KvKeys:
         return f"{self.prefix}worker/silent-services"
 
     @property
-    def nodes(self) -> str:
-        """The prefix of all nodes' own keys."""
-        return f"{self.prefix}nodes/"
-
-    @property
     def releases(self) -> str:
         """The prefix of the releases of nodeagent that servers offer to all nodes."""
         return f"{self.prefix}worker/releases/"

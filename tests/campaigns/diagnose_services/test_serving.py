@@ -27,7 +27,8 @@ APP = shlex.quote(
 # Its name resolves once it is healthy, and the test decides when that is.
 DB_OPTIONS = "--health-cmd 'test -e /tmp/ready' --health-interval 2s --health-start-period 1h"
 START_DB = worker(
-    'docker exec "$(docker ps -qf name=^db)" touch /tmp/ready; docker ps -f name=^db | grep -F "(healthy"'
+    'docker exec "$(docker ps -qf name=^db)" touch /tmp/ready\n'
+    'docker ps -f name=^db | grep -F "(healthy"'
 )
 APP_ANSWERS = server("curl -sf -m 5 $WORKER_ADDRESS:8080")
 ON = "node.role=="
@@ -43,7 +44,7 @@ def owner(lab, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def pair(owner):
-    """`moved` will go to the worker, `changed` will get another definition, `idle` never listens."""
+    """`moved` will go to the worker, `changed` will get a variable, and `idle` never listens."""
     made = Pair(owner["server1"], owner["worker1"])
     print_memory(made, "without services")
     create = f"{CREATE} --network shop --constraint {ON}"

@@ -66,7 +66,7 @@ class HistoryKeeper:
 
         Consul is read before the Swarm, so that an older view cannot overwrite a newer one.
         """
-        entries = self.host.consul.get(keys.nodes, keys.served, keys.silent_services)
+        entries = self.host.consul.get(f"{keys.prefix}nodes/", keys.served, keys.silent_services)
         history = _parse(ServingHistory, entries, keys.served)
         silent = _parse(SilentServices, entries, keys.silent_services)
         reports = reports_by_service(keys, entries)

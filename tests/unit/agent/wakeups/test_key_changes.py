@@ -32,6 +32,8 @@ KEYS = KvKeys("nodeagent/demo/")
         ),
         pytest.param([KEYS.restart_lock], Readers(STEPS_FOR_RESTART_LOCK), id="restart"),
         pytest.param([KEYS.task_reports("a")], Readers(has_publisher=True), id="report"),
+        pytest.param([KEYS.listeners("a")], Readers(has_publisher=True), id="listeners"),
+        pytest.param([KEYS.served, KEYS.silent_services], Readers(), id="history"),
         pytest.param([KEYS.changes("a"), KEYS.peer_digest("worker")], Readers(), id="baseline"),
         pytest.param([KEYS.changes("a"), KEYS.leaving("a")], None, id="one-is-not-listed"),
         pytest.param([KEYS.server("timeline")], None, id="node-named-like-a-key"),

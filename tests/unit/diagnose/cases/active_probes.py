@@ -39,6 +39,13 @@ def dead_port(**values: Any) -> dict[str, Any]:
     return {"try.listeners": [{**usual, "has_live_port": False, **values}]}
 
 
+def silent(**values: Any) -> dict[str, Any]:
+    task = {"id": "t1", "container_id": "4f", "node": "worker1", "since": 1, "due_at": 61}
+    service = {"name": "web", "ports": [80], "tasks": [task], "serving_tasks": 0, **values}
+    log_lines = ["Error: getaddrinfo ENOTFOUND db"]
+    return {"meant.serving": [{"service": service, "log_lines": log_lines, "is_elsewhere": True}]}
+
+
 SHIM = "/usr/bin/containerd-shim-runc-v2"
 MDNS = "files mdns4_minimal [NOTFOUND=return] dns"
 
@@ -92,6 +99,8 @@ CASES = (
         "hosts", "use.names", "/etc/hosts gives", wrong_name("files dns", "127.0.0.53", "1.2.3.4")
     ),
     Case("loopback", "use.listeners", "only on 127.0.0.1", dead_port(loopback="127.0.0.1")),
+    Case("silent", "use.serving", "no longer accepts connections on port 80", silent()),
+    Case("silent-replica", "use.serving", "no longer accepts", silent(serving_tasks=1)),
     Case("other-port", "use.listeners", "listens on 3000", dead_port(other_ports=[3000])),
     Case(
         "unused",
