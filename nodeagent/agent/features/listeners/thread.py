@@ -42,7 +42,7 @@ class ListenersThread:
 
     def run(self, stop: threading.Event) -> None:
         """Report until `stop` is set."""
-        threads.run_on_events(self.reconcile, stop, stop)
+        threads.run_on_events(self.reconcile, threading.Event(), stop)
 
     def reconcile(self) -> float:
         """Do what is due; return the seconds until the next run."""
