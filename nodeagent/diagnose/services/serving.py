@@ -17,7 +17,7 @@ from nodeagent.core.quantities import format_time
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.facts import REQUIRES_LEADER, query_consul
 from nodeagent.diagnose.engine.data_root import running_containers
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE
+from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
 from nodeagent.diagnose.services import writers
 from nodeagent.diagnose.services.failures import join_names, on_server, update_command
 from nodeagent.diagnose.services.tasks import LOG_LINES, LOG_TIMEOUT_S, list_services
@@ -136,8 +136,13 @@ def _is_silent(
         return all(each.address.is_loopback or each.port not in service.ports for each in sockets)
     if context.cached(list_services) is None:
         return task.node != context.probes.hostname()
-    tasks = map(SwarmTask, context.cached(list_tasks))
-    return any(each.id == task.id and each.is_running for each in tasks)
+    return task.id in context.cached(_running_task_ids)
+
+
+def _running_task_ids(context: Context) -> set[str]:
+    """Raises HostError, so that a failed request does not hide a fault."""
+    listed = context.cached(list_tasks) or query_engine(context, "/tasks")
+    return {task.id for task in map(SwarmTask, listed) if task.is_running}
 
 
 SILENCES = FactSource("meant.serving", _find_silences, is_slow=True)

@@ -31,6 +31,8 @@ def read(monkeypatch, *, socket="", task_state="", error="", **task):
     if task_state:
         listed = {"ID": "t1", "DesiredState": "running", "Status": {"State": task_state}}
         answers |= {"services?status=true": [{"ID": "s1"}], "tasks": [listed]}
+    if task_state == "no answer":
+        del answers["tasks"]
     for url, body in answers.items():
         probes.answers[f"{SOCKET}/{url}"] = HttpResponse(200, {}, body)
     service = silent()["meant.serving"][0]["service"]
@@ -61,6 +63,11 @@ def test_a_listed_task_is_confirmed(monkeypatch, options, logs):
 def test_without_an_answer_from_consul_the_check_does_not_pass(monkeypatch):
     with pytest.raises(HostError, match="timeout"):
         read(monkeypatch, error="timeout")
+
+
+def test_without_the_swarms_tasks_the_check_does_not_pass(monkeypatch):
+    with pytest.raises(HostError):
+        read(monkeypatch, container_id="5e", task_state="no answer")
 
 
 def test_a_bundle_has_the_log_only_on_request():
