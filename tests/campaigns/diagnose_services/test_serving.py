@@ -21,7 +21,7 @@ from tests.lab.scenarios import volumes
 
 LISTEN = "echo up >/tmp/index.html; exec httpd -f -p 80 -h /tmp"
 APP = shlex.quote(
-    f'if [ -z "$QUIET" ] && wget -qO /dev/null -T 5 db; then {LISTEN}; fi; '
+    f'if [ -z "$QUIET" ] && timeout 9 wget -qO- db; then {LISTEN}; fi; '
     "echo Error: getaddrinfo ENOTFOUND db; exec sleep 9999"
 )
 # Its name resolves once it is healthy, and the test decides when that is.
