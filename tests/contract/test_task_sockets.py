@@ -17,5 +17,5 @@ def test_all_listeners_are_found_among_connections():
             stack.enter_context(socket.create_connection(address))
             ports.add(address[1])
         task = LocalTask("t1", "s1", "", os.getpid(), 0.0, configured_ports=frozenset(ports))
-        assert ports <= {each.port for each in TaskSockets().listeners(task)}
+        assert ports <= {each.port for each in TaskSockets().listeners(task) or ()}
         assert TaskSockets().listeners(task._replace(container_id="4f" * 32)) is None

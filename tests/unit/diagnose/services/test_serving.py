@@ -9,12 +9,13 @@ import pytest
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose import bundle, diagnose
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.diagnose.services import serving
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases.active_probes import silent
 from tests.unit.diagnose.use.test_listeners import with_container
-from tests.unit.diagnose.use.test_start import ROOT, SOCKET
+from tests.unit.diagnose.use.test_start import ROOT
 from tests.unit.fakes import make_spec
 
 LOG = "logs?stdout=1&stderr=1&tail=5"
@@ -27,7 +28,8 @@ def read(monkeypatch, *, socket="", task_state="", error="", **task):
     file = json.loads(probes.files[path])
     file["Config"]["Labels"] = {"com.docker.swarm.service.name": "web"}
     probes.files[path] = json.dumps(file)
-    answers = {f"containers/4f/{LOG}": "from here\n", f"tasks/t1/{LOG}": "from there\n"}
+    answers: dict[str, object] = {f"containers/4f/{LOG}": "from here\n"}
+    answers[f"tasks/t1/{LOG}"] = "from there\n"
     if task_state:
         listed = {"ID": "t1", "DesiredState": "running", "Status": {"State": task_state}}
         answers |= {"services?status=true": [{"ID": "s1"}], "tasks": [listed]}

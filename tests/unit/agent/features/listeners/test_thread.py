@@ -9,6 +9,7 @@ import json
 import shutil
 import urllib.parse
 from datetime import datetime, timezone
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -39,7 +40,7 @@ class Site:
         self.machines = ready_cluster(workers=1).machines
         self.directory = directory
         self.host = self.machines[SERVER].host
-        self.spec = {
+        self.spec: dict[str, Any] = {
             "Name": "web",
             "Mode": {"Replicated": {"Replicas": 1}},
             "TaskTemplate": {"ContainerSpec": {"Image": "web", "Env": ["PASSWORD=hunter2"]}},
