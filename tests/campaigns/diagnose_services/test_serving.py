@@ -104,7 +104,7 @@ def test_an_agent_that_records_listeners_stays_within_its_memory(pair):
 
 def test_a_service_that_no_longer_listens_is_named_first_and_its_fix_works(owner, pair):
     pair.worker.reboot(180)
-    pair.worker.wait_booted()
+    pair.worker.wait_booted(300)
     cluster.wait_ready([pair.worker])
     move = f"--constraint-rm {ON}manager --constraint-add {ON}worker"
     pair.run([server(f"docker service update -d {move} moved")])
