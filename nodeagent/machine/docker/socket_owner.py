@@ -55,7 +55,8 @@ def refuse_other_engine(path: object, timeout_s: "float | None") -> None:
     cgroups = _cgroups_of(pid)
     if pid and not cgroups:  # it has just exited, or /proc hides it from this user
         return
-    if paths.ENGINE_UNIT not in cgroups:
+    is_rootless = any(name.startswith("user@") for name in cgroups)  # its unit has the same name
+    if is_rootless or paths.ENGINE_UNIT not in cgroups:
         with _describe_lock:
             _refuse_unless_same_data(socket_id, pid)
     _own_sockets.add(socket_id)

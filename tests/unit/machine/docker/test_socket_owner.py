@@ -67,7 +67,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(paths, "DAEMON_JSON", Path("daemon.json"))
     monkeypatch.setattr(paths, "RUNTIME_UNITS", tmp_path)
     monkeypatch.setattr(socket_owner, "_UNIT_DIRECTORIES", (str(tmp_path),))
-    monkeypatch.setattr(socket_owner, "_cgroups_of", lambda pid: ["0::", made.units[pid]])
+    monkeypatch.setattr(socket_owner, "_cgroups_of", lambda pid: made.units[pid].split("/"))
     yield made
     for process in made.processes:
         process.kill()
@@ -97,6 +97,12 @@ def test_a_proxy_for_the_same_engine_is_accepted(machine):
 
 def test_an_engine_with_the_same_path_in_a_container_is_refused(machine):
     machine.start("inner.scope", DockerRootDir=machine.root, ID="other")
+    with pytest.raises(OtherEngineError):
+        check()
+
+
+def test_a_users_unit_of_the_same_name_is_refused(machine):
+    machine.start("user@1000.service/docker.service", is_main=False, DockerRootDir="/home/anna")
     with pytest.raises(OtherEngineError):
         check()
 
