@@ -71,7 +71,8 @@ class LockedChanges:
 
         if names or whole_stack:
             self.confirm_lock()
-            backed_up_services.forget(self.target.consul(), self.keys, is_removed)
+            consul = self.target.consul(is_patient=True)
+            backed_up_services.forget(consul, self.keys, is_removed)
         self.remove("service", [service.id for service in services])
 
     def scale_to_zero(self, service: str) -> None:
