@@ -95,7 +95,8 @@ class SshInstaller:
             try:
                 self.install(target, files.get(target.name, ()), sources.get(target.name))
             except HostError as error:
-                self.say(f"{target.name}: its installation has failed: {error.cause}")
+                if len(targets) > 1:  # otherwise the error itself follows at once
+                    self.say(f"{target.name}: its installation has failed: {error.cause}")
                 raise
 
         in_parallel(install_one, targets)
