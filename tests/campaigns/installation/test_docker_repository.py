@@ -193,8 +193,9 @@ def test_an_unreachable_repository_ends_bootstrap_with_advice_that_works(reposit
         laptop = boot_for_laptop([node], tmp_path)
         said = laptop.type("nodeagent bootstrap demo machines.txt")
         assert not said.endswith("exit 0")
-        assert said.count(SETTING) == 1
-        assert docker_repository.HOST in said
+        [error] = re.findall(r"(?m)^nodeagent: .*", said)
+        assert f"{SETTING}: distribution" in error
+        assert f"Could not connect to {docker_repository.HOST}" in error
         assert engine_packages(node) == {}
         edit_settings(laptop, {SETTING: "distribution"})
         laptop.must("nodeagent bootstrap demo machines.txt")
