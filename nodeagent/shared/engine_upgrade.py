@@ -24,7 +24,11 @@ def upgrade_fixes(directory: str, needed: str, *, has_dockers_packages: bool) ->
         "and set updates.window to never if it has no value"
     )
     update = shell_command("nodeagent", "update", directory, "--now")
-    return _edit(directory, settings), safe(push, place=LAPTOP), restarts(update, place=LAPTOP)
+    return (
+        _edit(directory, settings),
+        safe(push, place=LAPTOP),
+        restarts(update, place=LAPTOP, comment="then wait until status shows the new version"),
+    )
 
 
 def upgrade_advice(directory: str, needed: str) -> list[str]:

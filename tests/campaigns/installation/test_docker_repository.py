@@ -18,6 +18,7 @@ import yaml
 
 from nodeagent.shared.engine_upgrade import upgrade_fixes
 from tests.lab.clusters import cluster
+from tests.lab.observers import updates
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import host, images, versions
 from tests.lab.rig.packer_provisioning import pack, verify
@@ -221,7 +222,7 @@ def running(lab, repository, tmp_path_factory):
         archives = (images.box_archive(), standin_images.archive(volumes.POSTGRES))
         for url in map(lab.serve, archives):
             cluster.on_all(nodes, f"curl -sSf {url} | docker load")
-        laptop.must("nodeagent bootstrap demo machines.txt")
+        laptop.must(f"nodeagent bootstrap demo machines.txt --servers {nodes[0].name}")
         volumes.start_database(nodes[0], f"--constraint node.hostname=={nodes[1].name}")
         yield laptop, nodes
 
@@ -236,8 +237,8 @@ def edit_settings(laptop, values):
 
 
 def printed_steps(output, heading):
-    """Return the indented lines below the line that contains these words."""
-    [block] = re.findall(rf"{heading}.*\n((?: +\S.*\n)+)", output)
+    """Return the commands below the line that contains these words."""
+    [block] = re.findall(rf"{heading}.*\n((?: +(?:\$|nodeagent ).*\n)+)", output)
     return [line.strip() for line in block.splitlines()]
 
 
@@ -300,7 +301,7 @@ def test_the_printed_steps_switch_the_cluster_and_lose_no_row(running, repositor
     assert belongings(nodes) == before
     first, second = sorted(map(installation_times, nodes))
     assert first[1] <= second[0], "one node at a time"
-    laptop.must("nodeagent diagnose demo --wait")
+    laptop.must("nodeagent diagnose demo --wait --timeout 150")
     if NAMED_ENGINE:
         laptop.must(deploy)
 
@@ -320,6 +321,14 @@ def test_the_printed_steps_update_dockers_packages(running, repository):
     repository.publish_update()
     needed = repository.engine_version.partition(":")[2]
     follow(laptop, map(str, upgrade_fixes("demo", needed, has_dockers_packages=True)))
+
+    def is_updated():
+        found = [engine_packages(node).get("docker-ce") for node in nodes]
+        return set(found) == {repository.engine_version} or host.Waiting(found)
+
+    host.wait_until(is_updated, TIMEOUT_S, "the rolling update", pause_s=2)
+    updates.wait_slot_released(nodes[0], after=0)
+    cluster.wait_ready(nodes)
     for node in nodes:
         assert_runs_dockers_packages(node, repository)
     assert volumes.written_rows(nodes[1]) == rows

@@ -212,7 +212,7 @@ class DockerRepository:
 
     def _add_to_pool(self, package: _Package) -> str:
         """Return the package's paragraph of the index."""
-        file = _built(package)
+        file = _built(package, self.packages[0].version)
         path = f"{POOL}/{package.name}_{package.full_version.rpartition(':')[2]}_amd64.deb"
         (self.root / path).unlink(missing_ok=True)
         (self.root / path).symlink_to(file)
@@ -317,8 +317,8 @@ def _packages(dockerd: Path | None) -> Sequence[_Package]:
     return engine, client, containerd, rootless, buildx, compose
 
 
-def _built(package: _Package) -> Path:
-    """Return the package's file in the lab's store."""
+def _built(package: _Package, engine_version: str) -> Path:
+    """Return the package's file in the store. Another lab may be serving another Engine."""
 
     def build(part: Path) -> None:
         with tempfile.TemporaryDirectory(dir=part.parent, prefix=".part-deb-") as scratch:
@@ -329,7 +329,8 @@ def _built(package: _Package) -> Path:
 
     digests = {path: _digest(file) for path, file in package.files.items()}
     recipe = [asdict(package) | {"files": digests}, _SCRIPTS]
-    return images.stored(f"{package.name}-{package.revision}", recipe, build, ".deb")
+    kind = f"{package.name}-{engine_version.rpartition(':')[2]}-{package.revision}"
+    return images.stored(kind, recipe, build, ".deb")
 
 
 def _write_tree(package: _Package, tree: Path) -> None:
