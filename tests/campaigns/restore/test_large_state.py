@@ -57,10 +57,10 @@ def objects(manager: Machine) -> str:
 
 
 def restore_with(owner: Owner, mib: int, numbers: dict[str, int]) -> str:
-    """Grow the state to this size, and restore it onto new machines; return its objects."""
+    """Give the state this size, and restore it onto new machines; return its objects."""
     server = next(iter(owner.machines.values()))
-    count = len(server.sh("docker config ls --quiet").split())
-    for number in range(count, mib * MIB // CONFIG_BYTES + 1):
+    server.sh("docker config ls --quiet | xargs --no-run-if-empty docker config rm")
+    for number in range(mib * MIB // CONFIG_BYTES + 1):
         server.sh(f"head -c {CONFIG_BYTES} /dev/urandom | docker config create large{number} -")
     expected = objects(server)
     site.back_up(owner)
@@ -97,32 +97,6 @@ def write_large_snapshots(owner: Owner) -> None:
         cluster.wait_state(server, "ready", CANNOT_SEND)
 
 
-def test_6_mib_survive_a_restore_and_an_election(owner: Owner) -> None:
-    expected = restore_with(owner, 6, {"server2": 12, "server3": 13, "server4": 14})
-    assert_kept_after_election(owner, expected)
-
-
-def test_a_server_from_user_data_waits_and_is_demoted_if_it_is_joined_by_hand(owner: Owner) -> None:
-    write_large_snapshots(owner)
-    server, lab = owner["server2"], owner.lab
-    user_data = (owner.laptop.home / "demo/server.yaml").read_text()
-    new = lab.machine("server9", address="10.10.0.19", user_data=user_data)
-    owner.machines[new.name] = new
-    repositories.use_only(new, repositories.nftables_source(lab))
-    new.boot()
-    new.wait_cloud_init(300)
-    cluster.wait_state(new, "blocked", CANNOT_SEND)
-    assert cluster.swarm(new)["LocalNodeState"] == "inactive"
-
-    token = server.sh("docker swarm join-token --quiet manager").strip()
-    join = f"docker swarm join --advertise-addr {new.address} --token {token} {server.address}"
-    new.sh(f"{join} || true", timeout_s=120)  # it may not return in time
-    swarm_copies.wait_demoted(new)
-    assert "failed to restore cluster from snapshot" in new.sh("journalctl -o cat -u docker")
-    cluster.wait_state(new, "blocked", CANNOT_SEND)
-    assert cluster.swarm_nodes(server)[new.name]["ManagerStatus"] == ""
-
-
 def test_12_mib_survive_a_restore_and_an_election(owner: Owner) -> None:
     expected = restore_with(owner, 12, {"server5": 15, "server6": 16, "server7": 17})
     assert_kept_after_election(owner, expected)
@@ -148,3 +122,30 @@ def test_add_is_refused_and_recover_lets_servers_join_again(owner: Owner) -> Non
 
     wait_until(is_leader, 120, "server8 to lead")
     assert objects(owner["server8"]) == expected
+    cluster.wait_ready(owner.machines.values())
+
+
+def test_6_mib_survive_a_restore_and_an_election(owner: Owner) -> None:
+    expected = restore_with(owner, 6, {"server2": 12, "server3": 13, "server4": 14})
+    assert_kept_after_election(owner, expected)
+
+
+def test_a_server_from_user_data_waits_and_is_demoted_if_it_is_joined_by_hand(owner: Owner) -> None:
+    write_large_snapshots(owner)
+    server, lab = owner["server2"], owner.lab
+    user_data = (owner.laptop.home / "demo/server.yaml").read_text()
+    new = lab.machine("server9", address="10.10.0.19", user_data=user_data)
+    owner.machines[new.name] = new
+    repositories.use_only(new, repositories.nftables_source(lab))
+    new.boot()
+    new.wait_cloud_init(300)
+    cluster.wait_state(new, "blocked", CANNOT_SEND)
+    assert cluster.swarm(new)["LocalNodeState"] == "inactive"
+
+    token = server.sh("docker swarm join-token --quiet manager").strip()
+    join = f"docker swarm join --advertise-addr {new.address} --token {token} {server.address}"
+    new.sh(f"{join} || true", timeout_s=120)  # it may not return in time
+    swarm_copies.wait_demoted(new)
+    assert "failed to restore cluster from snapshot" in new.sh("journalctl -o cat -u docker")
+    cluster.wait_state(new, "blocked", CANNOT_SEND)
+    assert cluster.swarm_nodes(server)[new.name]["ManagerStatus"] == ""
