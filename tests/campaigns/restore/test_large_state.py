@@ -122,6 +122,13 @@ def test_add_is_refused_and_recover_lets_servers_join_again(owner: Owner) -> Non
 
     wait_until(is_leader, 120, "server8 to lead")
     assert objects(owner["server8"]) == expected
+
+    def is_manager_again() -> bool | Waiting:
+        listed = cluster.swarm_nodes(owner["server8"])
+        has_api = owner["server5"].run("docker", "node", "ls", check=False).returncode == 0
+        return (listed["server5"]["ManagerStatus"] == "Reachable" and has_api) or Waiting(listed)
+
+    wait_until(is_manager_again, 180, "server5 to be a manager again")
     cluster.wait_ready(owner.machines.values())
 
 
