@@ -301,7 +301,10 @@ class Locations:
             return []
         if not self.is_recorded(volume) or self.is_being_restored(volume):
             return []
-        return [node for node in self.swarm.nodes if location_label(volume) not in node.labels]
+        # A machine that has just joined again has two ready entries, and its report fits both.
+        homes = {node.name for node in self.nodes_of(volume) if node.state == "ready"}
+        others = [node for node in self.swarm.nodes if location_label(volume) not in node.labels]
+        return [node for node in others if node.name not in homes]
 
     def candidates(self, volume: str) -> list[SwarmNode]:
         """Return the nodes that may have the live copy of a volume without a record.

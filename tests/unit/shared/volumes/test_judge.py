@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -12,6 +13,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.volumes import refuse_to_remove_data
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
 from tests.unit.shared.volumes.cluster import NODES, PIN, cluster, service
@@ -73,6 +75,14 @@ PROBLEMS: dict[str, Any] = {
 def test_what_is_reported_for_a_volume_that(case):
     locations, kind = PROBLEMS[case]
     assert [each.kind for each in find_problems(locations, "demo")] == kind.split()
+
+
+def test_the_live_copy_is_not_a_stray_of_the_same_machines_new_entry():
+    """Both entries are ready for some seconds after `docker swarm leave` and `join`."""
+    locations = cluster(DB)
+    nodes = [*locations.swarm.nodes, SwarmNode("joined-again", "alder", "worker", "ready")]
+    rejoined = replace(locations, swarm=replace(locations.swarm, nodes=nodes))
+    assert list(find_problems(rejoined, "demo")) == []
 
 
 def plan(locations, *services, is_pruning=False):
