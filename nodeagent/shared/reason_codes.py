@@ -35,6 +35,7 @@ ReasonCode = Literal[
     # Of the Swarm
     "report-due",  # the node's volumes or containers have changed; nothing is wrong
     "data-fault",  # such as a lost volume or two writers; only one server reports it
+    "membership-not-loaded",  # it is on the disk, and the Engine reports no Swarm
     "worker-is-manager",  # it was promoted, or has joined with the managers' token
     "swarm-locked",  # by autolock, until `docker swarm unlock`
     "container-not-running",  # a container of the classic Swarm itself

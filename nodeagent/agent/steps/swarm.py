@@ -231,11 +231,11 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
 def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:
     """Return the plan for an Engine that cannot be in any Swarm in its present state, or None."""
     if state.unloaded_membership is not None:  # to initialise or to join would overwrite it
-        return block(
-            f"the Engine is in no Swarm, but {state.unloaded_membership} contains a membership, "
-            "which it loads only when it starts",
-            fix=_RESTART_ENGINE,
-            effect="restarts-engine",
+        # `docker swarm leave` also has this state, for as long as it removes the containers.
+        return wait(
+            "the Engine to load or to remove the Swarm membership on its disk",
+            private=f", in {state.unloaded_membership}; unless it is leaving: {_RESTART_ENGINE}",
+            code="membership-not-loaded",
         )
     if f"{_manager_endpoint(state.address)}: bind: cannot assign" in swarm.error:
         # The Engine never retries. Some machines get their private network late in the boot.

@@ -25,7 +25,12 @@ from nodeagent.diagnose.collect import (
 )
 from nodeagent.diagnose.consul.facts import query_consul, recover_command
 from nodeagent.diagnose.engine.data_root import data_root
-from nodeagent.diagnose.engine.facts import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.engine.facts import (
+    BROKEN_WITHOUT_SWARM,
+    REQUIRES_ENGINE,
+    RESTART_ENGINE,
+    query_engine,
+)
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
 from nodeagent.diagnose.steps import find_step, step_finding
@@ -331,6 +336,13 @@ def _check_state(facts: Facts) -> Iterator[Finding]:
             cause="the Swarm is locked on this manager: it needs its unlock key after a restart",
             evidence=evidence,
             fix=(safe("docker swarm unlock"),),
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+    elif find_step(facts, "swarm").get("code") == "membership-not-loaded":
+        yield failure(
+            cause="the Engine is in no Swarm, although its disk has a membership",
+            evidence=(*evidence, "it reads its membership only when it starts"),
+            fix=RESTART_ENGINE,
             explains=BROKEN_WITHOUT_SWARM,
         )
     elif state == "inactive":

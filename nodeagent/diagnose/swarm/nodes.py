@@ -144,6 +144,7 @@ def _promoted_workers(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fin
                 evidence=(f"docker node ls: {node['id']}",),
                 fix=(safe(demote, place=A_SERVER),),
                 nodes=(name,),
+                is_persistent=True,  # no agent demotes it
             )
 
 

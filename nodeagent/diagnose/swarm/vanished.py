@@ -82,7 +82,7 @@ def _check_vanished(facts: Facts) -> Iterator[Finding]:
         cause=f"{len(services)} services have vanished, and nodeagent did not remove them: {names}",
         evidence=(
             f"they are in the backup {' and '.join(backups)}",
-            "if you removed them on purpose, run: nodeagent backup --forget-missing",
+            "if that was on purpose, run: nodeagent backup --forget-missing",
         ),
         fix=tuple(safe(shell_command("nodeagent", "restore", subject)) for subject in subjects),
         explains=(DATA_CHECK,),

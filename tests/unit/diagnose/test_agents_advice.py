@@ -74,6 +74,16 @@ def test_a_server_reports_a_worker_that_was_promoted() -> None:
     assert fixes == ["docker node demote id2  # on a server"]
 
 
+def test_a_promoted_worker_is_a_fault_even_while_the_server_is_coming_up() -> None:
+    changes = {
+        "swarm.nodes": lambda nodes: [{**nodes[0], "role": "manager"}, nodes[1]],
+        "progress": {"is_coming_up": True, "waits_for": "the agent"},
+    }
+    assert [each.check.id for each in verdict_of(changes).results if each.is_open] == [
+        "swarm.nodes"
+    ]
+
+
 def test_a_node_with_a_former_entry_is_named_by_its_id() -> None:
     def with_former_entry(nodes: list[dict[str, str]]) -> list[dict[str, str]]:
         worker = {**nodes[1], "name": "worker1"}

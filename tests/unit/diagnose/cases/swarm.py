@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from tests.unit.diagnose.cases import GONE, NOW, Case
-from tests.unit.diagnose.cases.units import due, with_
+from tests.unit.diagnose.cases.units import due, step, with_
 
 
 def certificate(**values: Any) -> dict[str, Any]:
@@ -76,7 +76,9 @@ DB_ON_WORKER = {"service": "shop_db", "node": "worker1", "hostnames": ["worker1"
 DB_VOLUME = {"name": "shop_db", "services": ["db"], "found_at": 1, "taken_at": NOW - 4 * 3600}
 SILENT = {"is_sending": True, "silent_peers": ["worker-d1"], "are_peers_new": False}
 VANISHED = [{"name": name, "backup": "demo-1.backup", "stack": ""} for name in ("a", "b", "c")]
+NOT_LOADED = {"steps": [step("swarm", "waiting", "the Engine", "membership-not-loaded")]}
 CASES = (
+    Case("not-loaded", "swarm.state", "its disk has a membership", state("inactive") | NOT_LOADED),
     Case("vanished", "swarm.vanished", "3 services have vanished", {"swarm.vanished": VANISHED}),
     Case("no-handshake", "swarm.encryption", "with worker-d1", {"swarm.encryption": SILENT}),
     Case(

@@ -37,7 +37,7 @@ def test_a_membership_on_the_disk_is_not_overwritten_by_a_join():
     worker = three_nodes().machines["worker21"]
     worker.engine.swarm_leave()
     put_membership(worker)
-    assert "/var/lib/docker/swarm contains a membership" in cycle(worker).message
+    assert "membership on its disk, in /var/lib/docker/swarm" in cycle(worker).message
     info = worker.engine.info()
     assert info is not None
     assert info.swarm.state == "inactive"
