@@ -61,6 +61,7 @@ RENEW_INTERVAL_S = 60.0
 BRIEF_USE_S = 10.0
 RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
 IF_STUCK = "If that is stuck, end its command, and add --force to this one."
+TO_INTERRUPT = "To interrupt it, add --force."
 
 # $1 is the key of the node's drain request, $2 is "--force" or "", and $3 is our command. A drain
 # that the user requested must not be ended by us, and only Consul's "No key exists" proves that
@@ -146,6 +147,7 @@ class NodeUses:
     consul: RemoteConsul
     is_forced: bool  # only running moves and restores count, and not those without a command
     _reported: set[RunningJob] = field(default_factory=set, init=False)
+    _awaited_stacks: set[str] = field(default_factory=set, init=False)  # of the jobs waited for
 
     def wait(self, node: str, timeout_s: float, *, ends_tasks: bool = True) -> None:
         """Wait until nothing is using a node; raises RefusedError after the timeout.
@@ -171,11 +173,17 @@ class NodeUses:
         consul = self.consul if is_patient else replace(self.consul, patience_s=0)
         keys = keys_of(consul.cluster.directory.cluster_name())
         prefixes = (keys.data_locks,) if self.is_forced else locks.prefixes_of_users(keys)
-        if description := locks.nodes_in_use(keys, consul.get(*prefixes)).get(node):
+        entries = consul.get(*prefixes)
+        if description := locks.nodes_in_use(keys, entries).get(node):
             return _Use(description, IF_STUCK)
         job = self._running_job(node) if ends_tasks else None
         if job and not self.is_forced:
-            return _Use(str(job), "To interrupt it, add --force.")
+            self._awaited_stacks.add(job.stack)
+            return _Use(str(job), TO_INTERRUPT)
+        # After a migration, the deployment that has started it still has to update the services.
+        for claim in locks.claims_in(keys, entries):
+            if self._awaited_stacks.intersection(claim.stacks):
+                return _Use(f"{claim} has not finished", TO_INTERRUPT)
         if job and job not in self._reported:
             self._reported.add(job)
             consul.cluster.say(f"Warning: {job}. --force interrupts it, and it is not repeated.")

@@ -46,6 +46,7 @@ class RunningJob:
     """A job that would be cut short if a node's tasks were stopped now."""
 
     name: str
+    stack: str
     node: str
     needed_service: str = ""  # on that node, if the job itself runs on another
 
@@ -68,11 +69,12 @@ def running_jobs(swarm: SwarmListing) -> dict[str, RunningJob]:
         # A task with the desired state `ready` is only waiting for its restart.
         tasks = [it for it in swarm.tasks_of(job) if it.is_active and it.desired_state != "ready"]
         nodes = [swarm.node_of(task).name for task in tasks if task.node_id in swarm.ready_ids]
-        found |= {node: RunningJob(job.name, node) for node in nodes}
+        found |= {node: RunningJob(job.name, job.stack, node) for node in nodes}
         for service in swarm.services if nodes and job.stack else ():
             if service.stack == job.stack and not service.is_job and local_mounts(service):
                 for node in swarm.nodes_of(service):
-                    found.setdefault(node.name, RunningJob(job.name, node.name, service.name))
+                    running = RunningJob(job.name, job.stack, node.name, service.name)
+                    found.setdefault(node.name, running)
     return found
 
 

@@ -148,6 +148,29 @@ def test_a_node_is_taken_down_once_its_job_has_ended(
     assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (True, False)
 
 
+@pytest.mark.parametrize("command", [*COMMANDS, "drain birch"])
+def test_the_deployment_of_an_awaited_job_finishes_first(
+    laptop: Laptop, clock: FakeClock, command: str
+) -> None:
+    job = Service("migrate", "birch", has_data=False, stack="shop", is_job=True)
+    claim = json_records.dump(Claim("deploy shop", "ann", stacks=("shop",)))
+    store, key, waits = laptop.model.consul, f"{KEYS.data_locks}s", itertools.count()
+    store.transact(Op("lock", key, claim, session="s"))
+    laptop.model.services.append(job)
+
+    def end_job_and_then_deployment() -> None:
+        if job in laptop.model.services:
+            laptop.model.services.remove(job)
+        elif key in store.kv:
+            assert not was_taken_down(laptop["birch"])
+            if next(waits) == 3:
+                del store.kv[key]
+
+    clock.on_wait = end_job_and_then_deployment
+    assert "Waiting, because `deploy shop` (ann) has not finished." in typed(command)
+    assert was_taken_down(laptop["birch"])
+
+
 def test_a_push_that_stops_no_task_does_not_wait_for_a_job(laptop: Laptop) -> None:
     laptop.write("labels: {disk: ssd}\n", "nodes/birch.yaml")
     laptop.model.services.append(Service("migrate", "birch", has_data=False, is_job=True))
