@@ -100,5 +100,7 @@ def test_a_drain_on_the_node_waits_and_its_advice_interrupts_the_job(owner):
 def test_a_volume_that_undeploy_has_deleted_is_not_lost_with_its_node(owner):
     owner.laptop.must("nodeagent undeploy demo shop --volumes --yes")
     assert [each["name"] for each in owner.listed()["volumes"]] == ["shop_data"]
+    records = "nodeagent consul kv get -recurse nodeagent/demo/volumes/repositories/"
+    wait_until(lambda: '"is_active": false' in owner["server1"].sh(records), 120, "the next round")
     print(owner.laptop.must("nodeagent remove demo worker1 --yes"))
     assert owner.listed()["volumes"] == []
