@@ -29,7 +29,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NoAnswer, RefusedError
-from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
+from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer, SwarmSnapshot
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.shared.records.recovery_records import WHICH_SERVER_TO_RECOVER
@@ -667,3 +667,22 @@ def test_the_only_server_with_a_damaged_database_begins_anew() -> None:
     assert survivor.files.exists(COPIES / "raft" / "raft.db")
     assert "bootstrap_expect" in survivor.files.texts[paths.CONSUL_CONFIG]
     assert the_swarm(world).id == swarm
+
+
+def test_a_server_with_a_damaged_snapshot_does_not_continue_alone() -> None:
+    survivor = cluster().machines["server11"]
+    survivor.program.snapshot = SwarmSnapshot("damaged", 9000, "incomplete")
+    before = dict(survivor.files.texts)
+    with pytest.raises(RefusedError, match=r"nothing is done: .* is damaged"):
+        run(survivor, asked(*BOTH))
+    assert survivor.files.texts == before
+
+
+def test_a_snapshot_that_the_engine_cannot_send_is_rewritten() -> None:
+    world = cluster()
+    program = world.machines["server11"].program
+    program.installed_version = "29.1.3"
+    program.snapshot = SwarmSnapshot("large", 6 << 20, "intact")
+    run(world.machines["server11"], asked(*BOTH))
+    assert program.snapshot is None
+    assert_recovered(world)
