@@ -312,7 +312,13 @@ def test_a_purge_of_the_removed_packages_deletes_no_data(running):
     before, rows = belongings(nodes), volumes.written_rows(nodes[1])
     cluster.on_all(nodes, "DEBIAN_FRONTEND=noninteractive apt-get --yes purge '?config-files'")
     assert (belongings(nodes), volumes.written_rows(nodes[1])) == (before, rows)
-    cluster.on_all(nodes, "systemctl is-enabled docker.service containerd.service")
+
+    def is_enabled():
+        """The purge also disables the units. This one starts the other two."""
+        states = cluster.on_all(nodes, "systemctl is-enabled docker.service || :")
+        return set(states) == {"enabled"} or host.Waiting(states)
+
+    host.wait_until(is_enabled, TIMEOUT_S, "the agents to enable Docker again", pause_s=2)
 
 
 def test_the_printed_steps_update_dockers_packages(running, repository):
