@@ -91,14 +91,16 @@ mv ./* {paths.PUSH_SWITCH}
 umask 022
 python3 -B {paths.PUSH_SWITCH}/switch_engine.py download "$1" >/dev/null
 """
-# In a unit, so that dpkg is not killed if the connection is lost.
+# In a unit, so that dpkg is not killed if the connection is lost. If the unit is killed,
+# systemd-run exits with 255, which would be taken for an error of ssh.
 SWITCH_ENGINE_SCRIPT = f"""cd {paths.PUSH_SWITCH} || exit
 systemd-run --quiet --wait --collect --property=StandardError=append:"$PWD/errors.$$" \\
     python3 -B "$PWD/switch_engine.py" install "$1"
 code=$?
 cat errors.$$ >&2
 rm -f errors.$$
-exit $code
+[ $code -le 1 ] || echo "the installation was interrupted" >&2
+[ $code = 0 ]
 """
 # $2 is the file of the release to install, or "" for the installed one. `systemctl start` waits for
 # the restart that `install` has requested, so that any later status is that of the new agent.
