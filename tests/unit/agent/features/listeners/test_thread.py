@@ -18,12 +18,15 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.listeners import history, report
 from nodeagent.agent.features.listeners.thread import ListenersThread
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose.services import serving
+from nodeagent.diagnose.services import connections, serving
+from nodeagent.diagnose.services.task_nodes import with_peers_listeners
 from nodeagent.machine.docker.task_sockets import TaskSockets
 from nodeagent.machine.model import ABSENT, Op
-from nodeagent.shared.findings import Facts
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import Facts, Finding, Result, Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.listener_records import SilentServices
+from nodeagent.shared.reports.diagnose_report import ServiceVerdict
 from tests.unit.clusters.native import ready_cluster
 
 KEYS = KvKeys("nodeagent/demo/")
@@ -345,3 +348,25 @@ def test_a_stopped_engine_is_not_started_by_a_request(site):
     site.host.systemd.stop(paths.ENGINE_UNIT)
     site.run()
     site.query.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("ports", "network", "expected"),
+    [
+        ([-5432], "shop", "worker21 reports that web listens on 127.0.0.1:5432"),
+        ([], "shop", "worker21 reports that web listens on no port"),
+        ([80], "host", "worker21 has not said what listens in web"),
+    ],
+)
+def test_a_finding_about_a_peer_gets_its_sockets_from_the_report(
+    site, monkeypatch, ports, network, expected
+):
+    site.start(*ports, network=network)
+    site.run(60)
+    service = SwarmService({"ID": "s1", "Spec": site.spec})
+    monkeypatch.setattr(site.machines[SERVER].engine, "swarm_services", lambda: (service,))
+    refused = Result(connections.CHECKS[0], "fail", Finding(cause="refused", peer="web"))
+    own = ServiceVerdict(Verdict((refused,)), frozenset({"app"}), "", is_from_manager=True)
+    [result] = with_peers_listeners(own, site.host, KEYS).verdict.results
+    assert result.finding
+    assert result.finding.evidence == (expected,)
