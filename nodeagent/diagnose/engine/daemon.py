@@ -239,7 +239,7 @@ class Ping(TypedDict, total=False):
     # refused, timeout, other-engine.
     state: str
     by: str  # the response's Server header
-    other_engine: list[str]  # the cause and the fix
+    other_engine: list[str]  # the arguments of OtherEngineError
 
 
 def _ping_socket(context: Context) -> Ping:
@@ -253,7 +253,10 @@ def _ping_socket(context: Context) -> Ping:
         answer = context.probes.get(f"{SOCKET}/_ping", timeout_s=PING_TIMEOUT_S)
     except HostError as error:
         if isinstance(other := error.__cause__, OtherEngineError):
-            return {"state": "other-engine", "other_engine": [other.cause, other.fix]}
+            return {
+                "state": "other-engine",
+                "other_engine": [other.cause, other.unit, str(other.pid)],
+            }
         return {"state": error.cause}
     state = "answers" if answer.status == 200 else f"status {answer.status}"
     return {"state": state, "by": answer.headers.get("server", "")}
@@ -289,7 +292,7 @@ def socket_is_directory_finding(facts: Facts) -> Finding:
     )
 
 
-def _other_engine_finding(cause: str, fix: str) -> Finding:
+def _other_engine_finding(cause: str, unit: str, pid: str) -> Finding:
     """Return the failure for a second Engine, which also explains what looks lost or stopped."""
     return failure(
         cause=cause,
@@ -297,7 +300,7 @@ def _other_engine_finding(cause: str, fix: str) -> Finding:
             f"`docker` shows the second Engine; {paths.ENGINE_UNIT} still runs, with its data",
             "the fix stops the second Engine and its containers, and deletes no data",
         ),
-        fix=(restarts_engine(fix),),
+        fix=(restarts_engine(OtherEngineError(cause, unit, int(pid)).fix),),
         explains=("engine", *BROKEN_WITHOUT_SWARM, "use"),
         is_persistent=True,
         is_fix_complete=True,

@@ -28,16 +28,23 @@ _CREDENTIALS = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, gid
 _DESCRIBE_TIMEOUT_S = 5
 
 _own_sockets: "set[tuple[int, int]]" = set()  # by inode and change time
-_other_engines: "dict[tuple[int, int, int], tuple[str, str]]" = {}  # also by pid: cause and fix
+_other_engines: "dict[tuple[int, int, int], tuple[str, str]]" = {}  # also by pid: cause and unit
 _describe_lock = threading.Lock()
 
 
 class OtherEngineError(OSError):
     """Another program than docker.service answers at Docker's socket."""
 
-    def __init__(self: "OtherEngineError", cause: str, fix: str) -> None:
-        self.cause, self.fix = cause, fix
-        super().__init__(f"{cause}; to fix that: {fix}")
+    def __init__(self: "OtherEngineError", cause: str, unit: str, pid: int) -> None:
+        """`unit` is the service that exists to run that program; "" if it has none."""
+        self.cause, self.unit, self.pid = cause, unit, pid
+        # The other Engine removes the socket when it exits, so it has to be gone first.
+        self.fix = f"systemctl restart {paths.ENGINE_SOCKET_UNIT} {paths.ENGINE_UNIT}"
+        if unit:
+            self.fix = f"systemctl disable --now {shlex.quote(unit)} && {self.fix}"
+        elif pid > 1:  # it is 0 in an outer pid namespace, and `kill 0` would end the shell
+            self.fix = f"kill {pid:d} && tail --pid={pid:d} -f /dev/null && {self.fix}"
+        super().__init__(f"{cause}; to fix that: {self.fix}")
 
 
 def refuse_other_engine(path: object, timeout_s: "float | None") -> None:
@@ -99,7 +106,7 @@ def _refuse_unless_same_data(socket_id: "tuple[int, int]", pid: int) -> None:
         if _is_own_data(info):
             return
         _other_engines[key] = _describe_other_engine(pid, str(info.get("DockerRootDir", "")))
-    raise OtherEngineError(*_other_engines[key])
+    raise OtherEngineError(*_other_engines[key], pid)
 
 
 def _is_own_data(info: "dict[str, Any]") -> bool:
@@ -114,23 +121,13 @@ def _is_own_data(info: "dict[str, Any]") -> bool:
 
 
 def _describe_other_engine(pid: int, data_root: str) -> "tuple[str, str]":
-    """Return the cause, and the command that gives the socket back to docker.service.
-
-    The other Engine removes the socket when it exits, so it has to be gone before the restart.
-    """
+    """Return the cause, and the other Engine's unit."""
     unit = _unit_with_main_process(pid)
-    if unit:
-        program = unit
-        stop = f"systemctl disable --now {shlex.quote(unit)}"
-    else:
-        program = f"{_text_of(f'/proc/{pid}/comm').strip() or 'a program'} (pid {pid})"
-        stop = f"kill {pid} && tail --pid={pid} -f /dev/null"
+    program = unit or f"{_text_of(f'/proc/{pid}/comm').strip() or 'a program'} (pid {pid})"
     cause = f"a second Engine has taken {paths.ENGINE_SOCKET} from {paths.ENGINE_UNIT}: {program}"
     if data_root:
         cause += f", with its own data in {data_root}"
-    restart = f"systemctl restart {paths.ENGINE_SOCKET_UNIT} {paths.ENGINE_UNIT}"
-    # A process in an outer pid namespace has the pid 0 here, and `kill 0` would end the shell.
-    return cause, f"{stop} && {restart}" if pid > 1 else restart
+    return cause, unit
 
 
 def _unit_with_main_process(pid: int) -> str:

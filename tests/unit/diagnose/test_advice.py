@@ -91,6 +91,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"docker service update --detach --network-add ", "replaces tasks that do not work"),
     (r"docker node update --availability active ", "a drained node takes tasks again"),
     (r"nodeagent reboot \S+ \S+$", "checks the quorums and the data first, and asks"),
+    (r"nodeagent restore (stack|service)/\S+$", "shows its plan, and asks before it replaces data"),
     (r"nodeagent recover \S+$", "shows its plan and asks, and keeps a copy of what it replaces"),
     (r"nodeagent leave --without-quorum$", "refused on the last manager of a Swarm that is in use"),
     (r"docker node demote ", "the Swarm refuses that if it would lose its quorum"),

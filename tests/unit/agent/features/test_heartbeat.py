@@ -99,7 +99,9 @@ def test_a_failed_volume_backup_ends_the_calls_and_is_a_failure_in_the_list(
     now = server.clock.now()
     volume = VolumeState("data", ("db",), now, is_active, now, remark=remark, dump_error=dump_error)
     report = json_records.dump(VolumeReport((volume,), started_at=now))
-    world.machines["worker21"].files.write(paths.VOLUMES_REPORT, report, 0o600)
+    worker = world.machines["worker21"]
+    worker.engine.volume_entries = ({"Name": "data", "Driver": "local"},) if is_active else ()
+    worker.files.write(paths.VOLUMES_REPORT, report, 0o600)
     run_until_idle(world)
     summarise(server)
 

@@ -447,7 +447,10 @@ RUNNING = (
         "a second Engine",
         {
             **HUNG,
-            "engine.socket": {"state": "other-engine", "other_engine": ["a second Engine", "stop"]},
+            "engine.socket": {
+                "state": "other-engine",
+                "other_engine": ["a second Engine", "snap.docker.dockerd.service", "700"],
+            },
         },
     ),
     Case("hung", "eng.socket", "it hangs", HUNG),

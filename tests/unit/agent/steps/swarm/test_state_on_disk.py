@@ -26,11 +26,14 @@ def test_the_agent_changes_nothing_while_a_second_engine_answers(monkeypatch):
     server = three_nodes().machines["server11"]
 
     def info():
-        raise HostError("ask", "it", "taken") from OtherEngineError("it is taken", "stop it")
+        raise HostError("ask", "it", "taken") from OtherEngineError(
+            "it is taken", "other.service", 700
+        )
 
     monkeypatch.setattr(server.engine, "info", info)
     result = cycle(server)
-    assert (result.message, result.made_changes) == ("blocked at engine: it is taken; stop it", 0)
+    fix = "systemctl disable --now other.service && systemctl restart docker.socket docker.service"
+    assert (result.message, result.made_changes) == (f"blocked at engine: it is taken; {fix}", 0)
 
 
 def test_a_membership_on_the_disk_is_not_overwritten_by_a_join():
