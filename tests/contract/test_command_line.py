@@ -22,6 +22,7 @@ from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
 
+COMPLETE = SECURED + "engine: {packages: docker}\n"  # user-data has no remark about it
 HEAVY = ("consul", "docker", "requests", "dns", "psutil", "cryptography", "nacl")
 
 
@@ -62,7 +63,7 @@ def command(*argv: str, **options: Any) -> subprocess.CompletedProcess[str]:
     ],
 )
 def test_a_dash_is_standard_input(argv: list[str], says: str, spec: Path, keys: Path) -> None:
-    spec.write_text(SECURED)
+    spec.write_text(COMPLETE)
     source = spec
     if "--facts" in argv:
         source = GOLDEN / "facts.server.json"
@@ -76,7 +77,7 @@ def test_a_dash_is_standard_input(argv: list[str], says: str, spec: Path, keys: 
 
 def test_secrets_from_a_shells_pipe(spec: Path, keys: Path) -> None:
     """`--secrets <(pass show cluster)`: the shell gives /dev/fd/63 for it."""
-    spec.write_text(SECURED)
+    spec.write_text(COMPLETE)
     reader, writer = os.pipe()
     os.write(writer, keys.read_bytes())
     os.close(writer)
@@ -90,10 +91,10 @@ def test_secrets_from_a_shells_pipe(spec: Path, keys: Path) -> None:
 @pytest.mark.parametrize(
     ("mode", "cluster", "warns"),
     [
-        pytest.param(0o600, SECURED, False, id="for-its-owner"),
-        pytest.param(0o640, SECURED, True, id="for-its-group-too"),
-        pytest.param(0o644, SECURED, True, id="for-everybody"),
-        pytest.param(0o644, f"{SECURED}security: off\n", False, id="without-keys-in-it"),
+        pytest.param(0o600, COMPLETE, False, id="for-its-owner"),
+        pytest.param(0o640, COMPLETE, True, id="for-its-group-too"),
+        pytest.param(0o644, COMPLETE, True, id="for-everybody"),
+        pytest.param(0o644, f"{COMPLETE}security: off\n", False, id="without-keys-in-it"),
     ],
 )
 def test_keys_in_a_file_that_others_can_read_are_no_secret(
