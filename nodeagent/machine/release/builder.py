@@ -11,6 +11,7 @@ depend on the time, the umask or the way in which the package was installed.
 
 from __future__ import annotations
 
+import ast
 import configparser
 import contextlib
 import fcntl
@@ -46,6 +47,8 @@ UNUSED = re.compile(
     # requests guesses encodings with it, which no caller here needs. It takes 2.6 MB of memory.
     r"|^charset_normalizer/"
 )
+# What the agent imports. The docstrings of these packages would take over 1 MB of its memory.
+WITHOUT_DOCSTRINGS = re.compile(r"(nodeagent(?!/data/)|consul|dns|docker|psutil|requests|urllib3)/")
 
 
 LOCK = "data/wheels.lock"  # in the package
@@ -198,6 +201,9 @@ def _build(
         hint = f"remove {wheel_cache} and try again, {WITHOUT_A_BUILD}"
         raise HostError("read", "a dependency's wheel", error, hint) from error
     _write_package(package, site)
+    for module in site.rglob("*.py"):
+        if WITHOUT_DOCSTRINGS.match(module.relative_to(site).as_posix()):
+            module.write_bytes(without_docstrings(module.read_bytes()))
     pack(site, file, processor)
 
 
@@ -219,6 +225,25 @@ def _write_package(package: PackageContents, site: Path) -> None:
         file = site / "nodeagent" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(data)
+
+
+def without_docstrings(source: bytes) -> bytes:
+    """Empty the docstrings of a module's classes and functions. Every line keeps its number.
+
+    The module's own docstring stays, because it may be a copyright notice. `python -OO` is no
+    alternative: distributions have no such bytecode for the standard library.
+    """
+    lines = source.splitlines(keepends=True)
+    statements = list(ast.parse(source).body)
+    for node in statements:
+        statements += getattr(node, "body", ())
+        if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and ast.get_docstring(node):
+            text = node.body[0]
+            first, last = text.lineno - 1, (text.end_lineno or text.lineno) - 1
+            before, after = lines[first][: text.col_offset], lines[last][text.end_col_offset :]
+            emptied = before + b'"""' + b"\\\n" * (last - first) + b'"""' + after
+            lines[first : last + 1] = emptied.splitlines(keepends=True)
+    return b"".join(lines)
 
 
 def pack(site: Path, file: Path, processor: str) -> None:
