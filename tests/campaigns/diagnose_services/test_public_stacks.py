@@ -47,6 +47,12 @@ ACCEPTED = (
         "The data is in a local volume, and no constraint holds the task to its node. The files of "
         "dockerswarm.rocks for Portainer and Swarmpit add such constraints.",
     ),
+    Accepted(
+        "swarm.data",
+        "local-data",
+        ("postgres_db",),
+        "The data is in an anonymous volume, which `docker stack deploy` gives to one task only.",
+    ),
     Accepted("swarm.data", "local-data", ERPNEXT, FOR_ONE_MACHINE),
     Accepted("swarm.locations", "", ERPNEXT, FOR_ONE_MACHINE),
     Accepted(

@@ -19,6 +19,8 @@ services:
       - /var/data/nextcloud/data:/var/www/html/data
     networks: [internal, traefik-public]
     deploy:
+      # Not in the original, which counts on shared storage for the files that cron uses too.
+      placement: &together {constraints: [node.role == worker]}
       labels:
         traefik.enable: "true"
         traefik.docker.network: traefik-public
@@ -29,6 +31,7 @@ services:
     user: "33"
     volumes: *files
     networks: [internal]
+    deploy: {placement: *together}
   db:
     x-stand-in: {listens: [3306], writes: [/var/lib/mysql]}
     environment: *variables
