@@ -97,7 +97,7 @@ def find_live_copy(locations: Locations, volume: str) -> tuple[VolumeStatus, lis
         targets = {each.node for each in own if each.has_succeeded}
         arrived = [node for node in locations.swarm.nodes if node.name in targets]
         return "restoring", arrived or labelled
-    if location and locations.is_lost(location):
+    if location and locations.is_lost(location) and not locations.has_rejoined(volume, location):
         return "lost", []
     if locations.is_deleted(volume):
         return "deleted", labelled

@@ -93,6 +93,13 @@ class Locations:
         ready = [each.name for each in self.swarm.nodes if each.state == "ready"]
         return node is None or (node.state != "ready" and node.name in ready)
 
+    def has_rejoined(self, volume: str, location: Location) -> bool:
+        """Whether a volume's machine has a new entry in the Swarm, which has yet to be labelled."""
+        former, entry = self.node_at(location), self.swarm.ready_node(location.node)
+        identities = self.identities_on(entry) if former and entry else None
+        present = (identities or {}).get(volume)
+        return present is not None and present.created == location.identity != ""
+
     def is_unreachable(self, volume: str) -> bool:
         """Whether a volume's node is lost or down."""
         location = self.location_of(volume)

@@ -200,6 +200,9 @@ def test_a_worker_has_joined_as_a_manager(owner: volumes.Owner) -> None:
     join = f"docker swarm join --advertise-addr {worker.address} --token {token} {server.address}"
     worker.sh(f"nodeagent pause; docker swarm leave; {join}; nodeagent resume", timeout_s=180)
 
+    named_first(owner, "worker1 is a manager of the Swarm")
+    wait_until(lambda: server.sh("docker node ls").count("Ready") == 2, 90, "its old entry to go")
+    assert "which is lost" not in " ".join(owner.laptop.type("nodeagent diagnose demo").split())
     finding = named_first(owner, "worker1 is a manager of the Swarm")
     follow(owner, "server1", finding)
     assert worker.sh("docker info -f {{.Swarm.ControlAvailable}}") == "false"

@@ -16,7 +16,7 @@ from nodeagent.laptop.volumes import refuse_to_remove_data
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
-from tests.unit.shared.volumes.cluster import NODES, PIN, cluster, service
+from tests.unit.shared.volumes.cluster import NODES, ORIGINAL, PIN, cluster, service
 
 DIRECTORY = ClusterDirectory(Path("demo"), Mock())
 DB, STOPPED = service("shop_db"), service("shop_db", on=())
@@ -83,6 +83,19 @@ def test_the_live_copy_is_not_a_stray_of_the_same_machines_new_entry():
     nodes = [*locations.swarm.nodes, SwarmNode("joined-again", "alder", "worker", "ready")]
     rejoined = replace(locations, swarm=replace(locations.swarm, nodes=nodes))
     assert list(find_problems(rejoined, "demo")) == []
+
+
+@pytest.mark.parametrize(
+    ("copies", "identity", "kind"),
+    [(("alder",), ORIGINAL, "down"), (("alder",), "9.9", "lost"), ((), ORIGINAL, "lost")],
+    ids=["the-same-machine", "another-copy", "a-new-machine"],
+)
+def test_a_volume_is_not_lost_while_its_machines_new_entry_awaits_the_label(copies, identity, kind):
+    locations = cluster(DB, copies=copies, identity=identity)
+    nodes = [replace(it, state="down") if it.id == "alder" else it for it in locations.swarm.nodes]
+    nodes.append(SwarmNode("joined-again", "alder", "worker", "ready"))
+    rejoined = replace(locations, swarm=replace(locations.swarm, nodes=nodes))
+    assert [each.kind for each in find_problems(rejoined, "demo")] == [kind]
 
 
 def plan(locations, *services, is_pruning=False):
