@@ -56,6 +56,10 @@ _ALLOW_COLONS_KEY = "disable_http_unprintable_char_filter"
 # Consul reads these keys when its cluster is bootstrapped, and never again.
 _BOOTSTRAP_KEYS = ("bootstrap_expect", "autopilot")
 
+# This version closes a pooled RPC stream that is idle for `rpc_handshake_timeout`, 5 s by default.
+# The next write on that stream then fails with EOF (agent/consul/rpc.go, `handleConsulConn`).
+_CLOSES_IDLE_STREAMS = "2.0.4"
+
 # https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/acl
 _TOKENS_RENAMED_IN = (1, 11)
 _TOKEN_NAMES = {"agent_master": "agent_recovery", "master": "initial_management"}
@@ -192,6 +196,8 @@ def render(
         config["autopilot"] = {"min_quorum": spec.servers}
     if spec.is_secured:
         config |= _security_settings(config_directory(spec))
+    if spec.is_server and version == _CLOSES_IDLE_STREAMS:
+        config["limits"] = {"rpc_handshake_timeout": "24h"}
     requested = consul_version.requested_version(spec.consul)
     if requested == (1, 21) and spec.swarm.mode != "native":
         config[_ALLOW_COLONS_KEY] = True

@@ -40,6 +40,13 @@ def test_the_first_start_has_the_names_of_the_binary(
     assert (names(server), server.consul.reloads) == (wanted, 0)
 
 
+@pytest.mark.parametrize("version", ["2.0.3", "2.0.4", "2.1.1"])
+def test_only_the_consul_that_closes_idle_streams_gets_a_longer_timeout(version: str) -> None:
+    _, server = started_with(version)
+    limits = json.loads(server.files.texts[paths.CONSUL_CONFIG]).get("limits")
+    assert limits == ({"rpc_handshake_timeout": "24h"} if version == "2.0.4" else None)
+
+
 def test_the_names_change_with_the_binary_in_both_directions() -> None:
     world, server = started_with("1.10.12")
     for version, wanted in (("1.20.0", (NEW, True)), ("1.10.12", (OLD, False))):
