@@ -5,6 +5,7 @@ Name an Engine from 29.1.0 to 29.4.3 with NODEAGENT_LAB_DOCKERD. Each step needs
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -66,7 +67,10 @@ def restore_with(owner: Owner, mib: int, numbers: dict[str, int]) -> str:
     site.back_up(owner)
     owner.destroy(*owner.machines)
     owner.rent(numbers)
-    owner.laptop.must("nodeagent restore demo --machines machines.txt")
+    restore = "nodeagent restore demo --machines machines.txt"
+    # After an earlier restore there are two clusters to choose from, and the newer is listed last.
+    choices = re.findall(rf"{restore} --from \w+", owner.laptop.type(f"{restore} --plan"))
+    owner.laptop.must(choices[-1] if choices else restore)
     return expected
 
 
