@@ -13,11 +13,10 @@ from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups
 
 # A manager does not stop while a connection has not finished its handshake. This one ends 18 s
-# after the manager has closed its socket, which is longer than the leader waits for a heartbeat.
+# after the manager has closed its local socket: longer than the leader waits for a heartbeat.
 DELAY_THE_MANAGER = f"""
-import os, socket, time
-connection = socket.socket(socket.AF_UNIX)
-connection.connect("{paths.SWARM_CONTROL_SOCKET}")
+import os, socket, sys, time
+connection = socket.create_connection((sys.argv[1], 2377))
 while os.path.exists("{paths.SWARM_CONTROL_SOCKET}"):
     time.sleep(0.1)
 time.sleep(18)
@@ -67,7 +66,9 @@ def test_a_demoted_manager_that_is_slow_to_stop_keeps_its_tasks(lab: Lab, tmp_pa
         before = backups.container(turned, "web")
         settings = cluster.swarm(first)["Cluster"]["Spec"]
 
-        turned.run("systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER)
+        turned.run(
+            "systemd-run", "--unit=delay", "python3", "-c", DELAY_THE_MANAGER, turned.address
+        )
         cluster.edit_spec(turned, role="worker")
         wait_until(lambda: "Manager shut down" in turned.journal("docker"), 120, "the demotion")
         node_id = cluster.swarm(turned)["NodeID"]
