@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.docker.engine import DockerDaemon
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
@@ -64,6 +65,8 @@ def _outcomes(swarm: SwarmListing, runs: Sequence[str]) -> Outcomes:
 
 
 class SimulatedSwarm:
+    rejects_finished_tasks = True
+
     def __init__(self, top: Path) -> None:
         self.node = SwarmNode("id", "one", role="manager", state="ready")
         self.runs: list[str] = []
@@ -101,6 +104,9 @@ class RealSwarm:
         self.machine = machine
         self.engine = DockerDaemon(socket=root / "run/docker.sock", name=machine.name, root=root)
         machine.sh(f"docker swarm init --advertise-addr {machine.address}; touch /srv/all")
+        # From 29.6 on, swarmkit's constraint enforcer skips the tasks that have ended.
+        version = machine.sh("docker version --format '{{.Server.Version}}'")
+        self.rejects_finished_tasks = version_numbers(version) < (29, 6)
 
     def put(self, *specs: dict[str, Any]) -> None:
         present = {each.name: each for each in self.engine.swarm_services()}

@@ -38,10 +38,12 @@ def test_only_an_update_runs_an_ended_service_again_but_not_so_a_job(kind, tmp_p
         swarm.expect(outcomes)
 
         swarm.set_labels()
-        outcomes["finished_job"] = (1, "rejected pending")
+        if swarm.rejects_finished_tasks:
+            outcomes["finished_job"] = (1, "rejected pending")
         swarm.expect(outcomes)
         swarm.set_labels("data")
-        outcomes["finished_job"] = (2, "rejected complete")
+        if swarm.rejects_finished_tasks:
+            outcomes["finished_job"] = (2, "rejected complete")
         swarm.expect(outcomes)
 
         # As a move does, this first blocks the services, and then lets them start.
