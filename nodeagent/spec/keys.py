@@ -273,7 +273,7 @@ DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
 
 NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.1"
-TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tested-versions.md
+TESTED_CONSUL_TAG = "2.0"  # the newest release in docs/tested-versions.md
 
 
 @frozen_dataclass(kw_only=True)

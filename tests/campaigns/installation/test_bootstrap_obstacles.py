@@ -1,7 +1,7 @@
 """One owner meets one fault after another on four machines, and does what is printed each time.
 
 The steps run in order. The mirror is the lab's registry. Its Consul 2.1 is a stand-in that exits at
-its start, and its 1.20 is the lab's Consul.
+its start, and its 2.0 is the lab's Consul.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
+from nodeagent.spec.keys import TESTED_CONSUL_TAG
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import images
@@ -68,7 +69,7 @@ def machines(lab: Lab, laptop: Laptop) -> Iterator[Machines]:
                 if name == "server3":
                     repositories.install(machine, repositories.NFTABLES)
                 machine.boot()
-            for tag, binary in {"2.1.1": home / "consul", "1.20": None}.items():
+            for tag, binary in {"2.1.1": home / "consul", TESTED_CONSUL_TAG: None}.items():
                 image = f"{registry.ENDPOINT}/hashicorp/consul:{tag}"
                 registry.push(lab, images.consul_archive(binary), image)
             for machine in made.values():
@@ -212,7 +213,7 @@ def test_a_later_machine_gets_the_clusters_consul_though_its_tag_has_moved(
     laptop.must("nodeagent remove demo worker1 --yes")
     assert not cluster.inside(worker, str(paths.IMAGES)).exists()
     exiting = images.consul_archive(laptop.home / "consul")
-    registry.push(laptop.lab, exiting, f"{registry.ENDPOINT}/hashicorp/consul:1.20")
+    registry.push(laptop.lab, exiting, f"{registry.ENDPOINT}/hashicorp/consul:{TESTED_CONSUL_TAG}")
     laptop.must(f"nodeagent add demo worker1 {worker.address}")
     source = str(paths.CONSUL_BINARY_SOURCE)
     assert worker.read(source) == machines["server1"].read(source)
