@@ -30,7 +30,7 @@ from nodeagent.agent.features.service_failures.thread import FailuresThread
 from nodeagent.agent.features.services.external_dns import DnsForwarder, ExternalDns
 from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.agent.features.services.registration import Registrar
-from nodeagent.agent.features.volume_backups.schedule import VolumesTimer
+from nodeagent.agent.features.volumes.schedule import VolumesTimer
 from nodeagent.agent.loop import Loop, find_cause_when_stuck
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_text, paths

@@ -9,7 +9,9 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features import encryption, jobs, ports, room, self_test
 from nodeagent.agent.features.drain import drain
 from nodeagent.agent.features.updates import updates
-from nodeagent.agent.features.volume_backups import awaited, locations, volumes
+from nodeagent.agent.features.volumes import volumes
+from nodeagent.agent.features.volumes.location import locations
+from nodeagent.agent.features.volumes.transfer import awaited
 from nodeagent.agent.steps import (
     access,
     consul,

@@ -14,7 +14,7 @@ from functools import partial
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.volume_backups import disks
+from nodeagent.agent.features.volumes.location import disks
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError

@@ -157,7 +157,7 @@ def _take_now() -> None:
     """Take a backup and send it; raises HostError, even if only a command of the spec fails."""
     from nodeagent.agent.features.cluster_backups.listing import read_stored_backups
     from nodeagent.agent.features.cluster_backups.schedule import COMMANDS
-    from nodeagent.agent.features.volume_backups import backup_command
+    from nodeagent.agent.features.volumes.backup import backup_command
     from nodeagent.machine import polling
 
     job = local_backup_job()

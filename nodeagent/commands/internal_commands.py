@@ -139,7 +139,7 @@ def run_before_daemons(arguments: argparse.Namespace) -> int:
             boot.prepare(spec.load(arguments.spec, spec.Spec), local_host())
     finally:  # the daemons start in any case
         if files.names(paths.DIRECTORY_DISKS):
-            from nodeagent.agent.features.volume_backups import disks
+            from nodeagent.agent.features.volumes.location import disks
             from nodeagent.machine.local_host import local_host
 
             disks.guard_at_boot(local_host())
@@ -203,8 +203,8 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_volumes_here(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import group_backup
-    from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
+    from nodeagent.agent.features.volumes.backup import group_backup
+    from nodeagent.agent.features.volumes.volume_job import VolumeJob
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.machine.volumes.containers import VolumeEngine
 
@@ -226,7 +226,7 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import repositories
+    from nodeagent.agent.features.volumes.backup import repositories
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -236,7 +236,7 @@ def run_send_to_restic(arguments: argparse.Namespace) -> int:
 
 def run_try_storage(_arguments: argparse.Namespace) -> int:
     """Test the storage. Standard input has a line with its address, then any new credentials."""
-    from nodeagent.agent.features.volume_backups import repositories
+    from nodeagent.agent.features.volumes.backup import repositories
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -258,7 +258,7 @@ def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
 
 
 def run_block_volumes(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import awaited
+    from nodeagent.agent.features.volumes.transfer import awaited
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -267,7 +267,7 @@ def run_block_volumes(_arguments: argparse.Namespace) -> int:
 
 
 def run_identify_volumes(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import identity
+    from nodeagent.agent.features.volumes.location import identity
     from nodeagent.commands.backup import local_backup_job
 
     identity.identify_all(local_backup_job().host)
@@ -275,7 +275,7 @@ def run_identify_volumes(_arguments: argparse.Namespace) -> int:
 
 
 def run_guard_directories(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import bind_mounts
+    from nodeagent.agent.features.volumes.location import bind_mounts
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
@@ -284,7 +284,7 @@ def run_guard_directories(_arguments: argparse.Namespace) -> int:
 
 
 def run_check_directories(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volume_backups import bind_mounts
+    from nodeagent.agent.features.volumes.location import bind_mounts
     from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()

@@ -176,7 +176,7 @@ DISCARDED_COPIES = STATE / "discarded-copies"  # see agent/steps/manager_copy.py
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 
-# Persistent state: the backups of this node's volumes (agent/features/volume_backups/)
+# Persistent state: the backups of this node's volumes (agent/features/volumes/)
 
 VOLUMES = STATE / "volumes"
 VOLUMES_SECRET = VOLUMES / "secret"  # from which the name of its repository is derived

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import group_backup
-from nodeagent.agent.features.volume_backups.group_backup import Copier, Copy, NoConsistentCopy
+from nodeagent.agent.features.volumes.backup import group_backup
+from nodeagent.agent.features.volumes.backup.group_backup import Copier, Copy, NoConsistentCopy
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.errors import HostError
 from nodeagent.machine.clock import SystemClock

@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.locations import read_locations
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.location.locations import read_locations
 from nodeagent.agent.steps import acting_server, swarm_mode
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError

@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 from typing import NoReturn
 
-from nodeagent.agent.features.volume_backups import repositories
-from nodeagent.agent.features.volume_backups.backup_command import poll
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.group_backup import MIN_FREE_BYTES
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.backup.backup_command import poll
+from nodeagent.agent.features.volumes.backup.group_backup import MIN_FREE_BYTES
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore import locking, placement, recording, volume_plan, waiting
 from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.steps import consul_config, swarm_mode

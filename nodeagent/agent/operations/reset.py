@@ -38,7 +38,7 @@ from nodeagent.agent.converge.cycle import (
     undo_steps,
 )
 from nodeagent.agent.features import encryption
-from nodeagent.agent.features.volume_backups import disks
+from nodeagent.agent.features.volumes.location import disks
 from nodeagent.agent.operations import adopt, own_containers
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode

@@ -16,7 +16,7 @@ begin in `waiting`, and the record of --empty is `ended` from the start. A resto
 has an `error`, whatever its state.
 
 Servers of earlier releases read the same records, so no state can be added or renamed.
-volume_backups/restore_events.py finds most of the events.
+volumes/transfer/restore_events.py finds most of the events.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ class LocationHistory:
 
 @frozen_dataclass
 class VolumeIdentity:
-    """Distinguishes a volume from a later one with the same name: volume_backups/identity.py."""
+    """Distinguishes a volume from a later one with the same name: volumes/location/identity.py."""
 
     created: str  # as in `VolumeBackup`; "" if the node cannot read it
     is_restored: bool = False

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.volume_backups.repositories import PARTS
+from nodeagent.agent.features.volumes.backup.repositories import PARTS
 from nodeagent.core import paths
 from tests.campaigns.volume_backups.conftest import Node, at
 from tests.lab.clusters import cluster

@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
-from nodeagent.agent.features.volume_backups import backup_command
+from nodeagent.agent.features.volumes.backup import backup_command
 from nodeagent.cli import main
 from nodeagent.commands import backup
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit
 from nodeagent.shared.records.backup_records import BackupIndex, StoredBackup
 from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
-from tests.unit.agent.features.volume_backups.test_volumes import with_repository
+from tests.unit.agent.features.volumes.test_volumes import with_repository
 from tests.unit.clusters.native import ready_cluster, run_until_idle
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import bind_mounts, locations
+from nodeagent.agent.features.volumes.location import bind_mounts, locations
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.core.json_records import from_json

@@ -15,14 +15,10 @@ from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.features import jobs
-from nodeagent.agent.features.volume_backups import (
-    awaited,
-    blocking,
-    identity,
-    locations,
-    repositories,
-)
-from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.location import identity, locations
+from nodeagent.agent.features.volumes.transfer import awaited, blocking
+from nodeagent.agent.features.volumes.volume_job import VolumeJob
 from nodeagent.machine.linux import files as linux_files
 from nodeagent.machine.model import Op
 from nodeagent.machine.volumes import directories

@@ -19,9 +19,9 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
-from nodeagent.agent.features.volume_backups import locations
-from nodeagent.agent.features.volume_backups.backup_command import _list_all_volumes
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.backup.backup_command import _list_all_volumes
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.location import locations
 from nodeagent.agent.operations.move import Move
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import restore_coordinator
+from nodeagent.agent.features.volumes.transfer import restore_coordinator
 from nodeagent.agent.operations.restore import recording, together, volume_plan
 from nodeagent.agent.operations.restore.restore import RestoreOperation
 from nodeagent.laptop.deploy.volume_plan import VolumePlanner

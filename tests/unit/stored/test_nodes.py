@@ -10,7 +10,7 @@ import pytest
 from nodeagent.agent import timeline
 from nodeagent.agent.converge import pause
 from nodeagent.agent.features.room import ORIGINS_FILE, ImageOrigins
-from nodeagent.agent.features.volume_backups import identity
+from nodeagent.agent.features.volumes.location import identity
 from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths
 from nodeagent.diagnose.baseline.snapshots import SnapshotHistory

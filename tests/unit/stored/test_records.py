@@ -12,7 +12,7 @@ import pytest
 
 from nodeagent.agent.features.cluster_backups.schedule import BackupState
 from nodeagent.agent.features.drain.service_updates import MoveRecord
-from nodeagent.agent.features.volume_backups.schedule import BlockedVolumes
+from nodeagent.agent.features.volumes.schedule import BlockedVolumes
 from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.agent.steps.saved_labels import SavedLabels
 from nodeagent.agent.steps.secrets import TokensFile

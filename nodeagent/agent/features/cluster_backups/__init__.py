@@ -7,7 +7,7 @@
 - cluster_restore.py restores a whole cluster on new servers.
 - replacements.py then matches the new machines with the lost nodes.
 
-The contents of volumes are backed up separately (`volume_backups/`). The records in Consul are
+The contents of volumes are backed up separately (`volumes/`). The records in Consul are
 defined in `shared/records/backup_records.py`, and docs/decisions/0024-backups.md explains the
 design.
 """

@@ -18,7 +18,7 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.features.cluster_backups import retention, schedule
-from nodeagent.agent.features.volume_backups.cluster_records import (
+from nodeagent.agent.features.volumes.cluster_records import (
     ClusterRecords,
     services_with_data,
 )

@@ -44,8 +44,9 @@ from nodeagent.agent.converge.retirement import RetireAllJobs
 from nodeagent.agent.features import ports
 from nodeagent.agent.features.cluster_backups import backup_job
 from nodeagent.agent.features.cluster_backups.replacements import assign_replacements
-from nodeagent.agent.features.volume_backups import awaited, repositories, restore_coordinator
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.transfer import awaited, restore_coordinator
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError

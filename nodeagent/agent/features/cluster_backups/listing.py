@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
 from nodeagent.agent.features.cluster_backups.schedule import current_state, summarise
-from nodeagent.agent.features.volume_backups import backup_command
-from nodeagent.agent.features.volume_backups.cluster_records import (
+from nodeagent.agent.features.volumes.backup import backup_command
+from nodeagent.agent.features.volumes.cluster_records import (
     backed_up_volumes,
     read_if_possible,
 )

@@ -19,7 +19,7 @@ from nodeagent.agent.converge.cluster_changes import (
     RemoveSwarmNode,
     UpdateRecord,
 )
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass

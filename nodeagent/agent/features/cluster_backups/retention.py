@@ -2,7 +2,7 @@
 
 Each node decides from the files that it has, never from what is missing in Consul. No backup is
 therefore deleted because Consul has lost its data or was restored to older data. The restic
-repositories use the same periods (`volume_backups/repositories.py`).
+repositories use the same periods (`volumes/backup/repositories.py`).
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.cluster_backups.retention import retained
-from nodeagent.agent.features.volume_backups.cluster_records import (
+from nodeagent.agent.features.volumes.cluster_records import (
     backed_up_volumes,
     read_if_possible,
 )

@@ -1,7 +1,7 @@
 """Refuses a move or a restore of a directory that is not its services' alone, before any change.
 
 Only a node knows what a path really is, so the command asks each node of the plan through Consul.
-volume_backups/ownership.py has the rules, which the node's job applies again before each swap.
+volumes/location/ownership.py has the rules, which the node's job applies again before each swap.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.volume_backups.backup_command import back_up_now
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.backup.backup_command import back_up_now
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import VolumePlanner
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.volume_backups import pinning
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.transfer import pinning
+from nodeagent.agent.features.volumes.transfer.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.operations.restore.waiting import POLL_S
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling

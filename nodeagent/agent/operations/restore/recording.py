@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable
 
 from nodeagent.agent.converge.cluster_changes import MAX_BYTES
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, MAX_OPS, Op
 from nodeagent.shared.records.volume_records import VolumeRestore

@@ -2,7 +2,7 @@
 
 It resolves the request to services and volumes, lets volume_plan.py choose the snapshots and nodes,
 prints the plan, and records the restore in Consul, under a lock (locking.py). The agents do the
-rest (`volume_backups/restore_coordinator.py`), even if this command is interrupted.
+rest (`volumes/transfer/restore_coordinator.py`), even if this command is interrupted.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from functools import cached_property
 from typing import IO
 
 from nodeagent.agent.features.cluster_backups.backup_job import load_node_secrets
-from nodeagent.agent.features.volume_backups import repositories, schedule
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, read_if_possible
+from nodeagent.agent.features.volumes import schedule
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, read_if_possible
 from nodeagent.agent.operations.restore import (
     download,
     locking,

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.restore_coordinator import allowed_nodes
-from nodeagent.agent.features.volume_backups.restore_events import save_result, why_not_returned
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.transfer.restore_coordinator import allowed_nodes
+from nodeagent.agent.features.volumes.transfer.restore_events import save_result, why_not_returned
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.cluster_backups import replacements
-from nodeagent.agent.features.volume_backups.backup_command import poll
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
-from nodeagent.agent.features.volume_backups.restore_coordinator import UNBLOCK_TIMEOUT_S
-from nodeagent.agent.features.volume_backups.restore_events import why_not_returned
+from nodeagent.agent.features.volumes.backup.backup_command import poll
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.transfer.restore_coordinator import UNBLOCK_TIMEOUT_S
+from nodeagent.agent.features.volumes.transfer.restore_events import why_not_returned
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.control_characters import one_line, shell_command

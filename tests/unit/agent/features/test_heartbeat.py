@@ -15,7 +15,7 @@ from nodeagent.agent.features.service_failures.records import (
     FailureRecord,
     ListedFailure,
 )
-from nodeagent.agent.features.volume_backups import backup_command
+from nodeagent.agent.features.volumes.backup import backup_command
 from nodeagent.agent.status import HealthReports
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -26,7 +26,7 @@ from nodeagent.shared.records.heartbeat_records import OVERDUE_S, HeartbeatRecor
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
 from nodeagent.shared.reports import backup_list
-from tests.unit.agent.features.volume_backups.test_volumes import with_repository
+from tests.unit.agent.features.volumes.test_volumes import with_repository
 from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle
 from tests.unit.fakes import Machine, World, make_spec
 

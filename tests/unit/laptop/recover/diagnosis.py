@@ -11,7 +11,7 @@ import json
 from typing import Any
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.features.volume_backups.locations import read_locations
+from nodeagent.agent.features.volumes.location.locations import read_locations
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError

@@ -11,8 +11,8 @@ import shlex
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from nodeagent.agent.features.volume_backups import repositories
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, LiveNode
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
 from nodeagent.agent.operations.restore.volume_plan import (
     RestoreRequest,
     RestoreSubject,

@@ -18,15 +18,12 @@ from typing import Any
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.features.volume_backups import (
-    awaited,
-    blocking,
-    locations,
-    repositories,
-    volumes,
-)
-from nodeagent.agent.features.volume_backups.ownership import Ownership
-from nodeagent.agent.features.volume_backups.volume_job import VolumeJob
+from nodeagent.agent.features.volumes import volumes
+from nodeagent.agent.features.volumes.backup import repositories
+from nodeagent.agent.features.volumes.location import locations
+from nodeagent.agent.features.volumes.location.ownership import Ownership
+from nodeagent.agent.features.volumes.transfer import awaited, blocking
+from nodeagent.agent.features.volumes.volume_job import VolumeJob
 from nodeagent.agent.operations.move import Move
 from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.operations.restore.restore import RestoreOperation

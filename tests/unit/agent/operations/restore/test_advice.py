@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import backup_command, local_volumes, volumes
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords, LiveNode
+from nodeagent.agent.features.volumes import local_volumes, volumes
+from nodeagent.agent.features.volumes.backup import backup_command
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from nodeagent.agent.features.volume_backups.restore_coordinator import START_PATIENCE_S
+from nodeagent.agent.features.volumes.transfer.restore_coordinator import START_PATIENCE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.linux.files import LocalFiles

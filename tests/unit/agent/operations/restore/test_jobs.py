@@ -11,8 +11,8 @@ import pytest
 from nodeagent.agent.features.drain.service_updates import Workload
 from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.publish import looks_healthy
-from nodeagent.agent.features.volume_backups import restore_coordinator
-from nodeagent.agent.features.volume_backups.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.transfer import restore_coordinator
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.core import json_records

@@ -13,7 +13,8 @@ import re
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import backup_command, identity
+from nodeagent.agent.features.volumes.backup import backup_command
+from nodeagent.agent.features.volumes.location import identity
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.machine.volumes.listings import ListedContainer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.features.volume_backups.locations import read_locations
+from nodeagent.agent.features.volumes.location.locations import read_locations
 from nodeagent.machine.swarm.services import SwarmService
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.agent.operations.restore.moving_cluster import KEYS

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.volume_backups import locations
+from nodeagent.agent.features.volumes.location import locations
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.socket_owner import OtherEngineError

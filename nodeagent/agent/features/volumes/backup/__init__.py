@@ -1,0 +1,1 @@
+"""Takes restic snapshots of volumes, and maintains their repositories."""

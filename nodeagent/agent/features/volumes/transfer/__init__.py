@@ -1,0 +1,1 @@
+"""Restores and moves: brings a volume to a node, and holds its services meanwhile."""

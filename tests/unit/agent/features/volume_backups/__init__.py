@@ -1,1 +1,0 @@
-"""Tests of nodeagent/agent/features/volume_backups/."""
