@@ -153,7 +153,7 @@ def _deploy(
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.commands.messages import say_on_stderr
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-    from nodeagent.laptop.deploy.plan_output import plan_json
+    from nodeagent.laptop.deploy.plan.plan_output import plan_json
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import ask_manager
 

@@ -41,10 +41,10 @@ def run(arguments: argparse.Namespace) -> int:
         refuse_options(given, "cannot be combined with --list")
     cluster = open_cluster(arguments.directory, may_ask_nodes=not arguments.list)
     from nodeagent.commands.diagnose import explain_service
-    from nodeagent.laptop.deploy import rollback
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
     from nodeagent.laptop.deploy.masking import mask_output
     from nodeagent.laptop.deploy.observe import observe_services
+    from nodeagent.laptop.deploy.releases import rollback
     from nodeagent.laptop.deploy.target import DeployTarget
     from nodeagent.laptop.services import find_manager
 

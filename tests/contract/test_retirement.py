@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.features import jobs
-from nodeagent.laptop.deploy import releases
+from nodeagent.laptop.deploy.releases import releases
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.swarm.services import JOB_LABEL, STACK_LABEL
 from nodeagent.shared.records.job_records import JobResult

@@ -14,9 +14,9 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.applications import one_off_spec
 from nodeagent.laptop.applications.one_off_spec import STOP_CONSTRAINT, NodeOffer
-from nodeagent.laptop.deploy.directories import Directories
+from nodeagent.laptop.deploy.data.directories import Directories
+from nodeagent.laptop.deploy.data.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.laptop.deploy.target import NodeListings
-from nodeagent.laptop.deploy.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints

@@ -15,23 +15,23 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
-from nodeagent.laptop.deploy.apply import Applier
-from nodeagent.laptop.deploy.completion import complete
-from nodeagent.laptop.deploy.directories import mounted_paths
-from nodeagent.laptop.deploy.handover import TimedOut
-from nodeagent.laptop.deploy.image_lookup import ImageLookup
-from nodeagent.laptop.deploy.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.apply.apply import Applier
+from nodeagent.laptop.deploy.apply.handover import TimedOut
+from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.apply.retirement import Retirement
+from nodeagent.laptop.deploy.complete.completion import complete
+from nodeagent.laptop.deploy.complete.image_lookup import ImageLookup
+from nodeagent.laptop.deploy.data.directories import mounted_paths
+from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, involves_data, may_be_unchanged, observe
-from nodeagent.laptop.deploy.plan import Plan, make_plan, volume_refusals
-from nodeagent.laptop.deploy.plan_output import decisions, plan_lines
+from nodeagent.laptop.deploy.plan.plan import Plan, make_plan, volume_refusals
+from nodeagent.laptop.deploy.plan.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
-from nodeagent.laptop.deploy.release_recorder import ReleaseRecorder
-from nodeagent.laptop.deploy.releases import FAILED, UP, History, Release
-from nodeagent.laptop.deploy.retirement import Retirement
-from nodeagent.laptop.deploy.rollback import refuse_empty_volumes
+from nodeagent.laptop.deploy.releases.release_recorder import ReleaseRecorder
+from nodeagent.laptop.deploy.releases.releases import FAILED, UP, History, Release
+from nodeagent.laptop.deploy.releases.rollback import refuse_empty_volumes
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import DeployTarget
-from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock

@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy import fields, images
-from nodeagent.laptop.deploy.directories import mounted_paths
-from nodeagent.laptop.deploy.images import Image
+from nodeagent.laptop.deploy.complete import images
+from nodeagent.laptop.deploy.complete.images import Image
+from nodeagent.laptop.deploy.data.directories import mounted_paths
+from nodeagent.laptop.deploy.plan import fields
+from nodeagent.laptop.deploy.plan.taken_ports import nodes_at_risk
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.taken_ports import nodes_at_risk
 from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings, TakenPorts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService

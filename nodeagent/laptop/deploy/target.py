@@ -15,7 +15,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import on_node
-from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh.cluster import (

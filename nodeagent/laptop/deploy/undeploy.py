@@ -16,16 +16,16 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
-from nodeagent.laptop.deploy import releases
-from nodeagent.laptop.deploy.handover import live_tasks, wait_until_stopped
-from nodeagent.laptop.deploy.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.apply.handover import live_tasks, wait_until_stopped
+from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.data.switches import lost_by_removal
+from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, observe_services
+from nodeagent.laptop.deploy.plan.removal_plan import Removal, StackObject, plan_removal
 from nodeagent.laptop.deploy.refusal import unknown_stack_error
-from nodeagent.laptop.deploy.releases import History
-from nodeagent.laptop.deploy.removal_plan import Removal, StackObject, plan_removal
-from nodeagent.laptop.deploy.switches import lost_by_removal
+from nodeagent.laptop.deploy.releases import releases
+from nodeagent.laptop.deploy.releases.releases import History
 from nodeagent.laptop.deploy.target import DeployTarget
-from nodeagent.laptop.deploy.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock

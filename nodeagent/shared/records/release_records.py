@@ -1,4 +1,4 @@
-"""What the nodes need to know of the releases that laptop/deploy/releases.py stores."""
+"""What the nodes need to know of the releases that laptop/deploy/releases/releases.py stores."""
 
 from __future__ import annotations
 

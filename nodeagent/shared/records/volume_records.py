@@ -70,7 +70,7 @@ class Location:
     identity: str = ""  # of that copy, once the node has reported it: see `VolumeIdentity`
     service_ids: tuple[str, ...] = ()  # of the services that have last used that copy
     is_deleted: bool = False  # that copy has disappeared while one of these services existed
-    images: tuple[str, ...] = ()  # that have last used the volume: deploy/kept_images.py
+    images: tuple[str, ...] = ()  # that have last used the volume: deploy/complete/kept_images.py
 
 
 @frozen_dataclass

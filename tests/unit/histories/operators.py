@@ -30,10 +30,10 @@ from nodeagent.commands.parser import make_parser
 from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
-from nodeagent.laptop.deploy import rollback
+from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.read.files import read_project
+from nodeagent.laptop.deploy.releases import rollback
 from nodeagent.laptop.deploy.specs import StackSpecs
 from nodeagent.laptop.deploy.target import EngineFacts, NodeImages, NodeListings, SendResult
 from nodeagent.laptop.deploy.translate.stack import translate

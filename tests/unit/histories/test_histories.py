@@ -19,7 +19,7 @@ import pytest
 from nodeagent.agent.features.volumes.transfer import restore_coordinator
 from nodeagent.agent.operations.restore import recording, together, volume_plan
 from nodeagent.agent.operations.restore.restore import RestoreOperation
-from nodeagent.laptop.deploy.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
 from nodeagent.machine.swarm.services import with_constraints
 from nodeagent.shared.backups import holds
 from nodeagent.shared.volumes.locks import DataLock

@@ -15,9 +15,9 @@ import pytest
 
 from nodeagent.agent.operations.restore.waiting import ServicesNotUp
 from nodeagent.core.errors import Exit
-from nodeagent.laptop.deploy import rollback
-from nodeagent.laptop.deploy.releases import UP, Content, History
-from nodeagent.laptop.deploy.rollout import StackRollout
+from nodeagent.laptop.deploy.apply.rollout import StackRollout
+from nodeagent.laptop.deploy.releases import rollback
+from nodeagent.laptop.deploy.releases.releases import UP, Content, History
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import jobs
 from nodeagent.shared.volumes.locks import DataLock

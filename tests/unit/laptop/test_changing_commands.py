@@ -28,7 +28,7 @@ from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import target
-from nodeagent.laptop.deploy.releases import Content, History, StoredService
+from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.volumes import problems

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.core import json_records
 from nodeagent.laptop.deploy import on_node
-from nodeagent.laptop.deploy.releases import UP, History
+from nodeagent.laptop.deploy.releases.releases import UP, History
 from nodeagent.laptop.deploy.target import EngineFacts
 from nodeagent.shared.records.volume_records import location_constraint
 from nodeagent.shared.volumes.judge import find_live_copy

@@ -15,7 +15,8 @@ from nodeagent.agent.converge.cycle import StepResult, run_cycle
 from nodeagent.agent.converge.retirement import RetireAllJobs
 from nodeagent.agent.features import jobs
 from nodeagent.core.errors import HostError, NoAnswer
-from nodeagent.laptop.deploy import on_node, releases
+from nodeagent.laptop.deploy import on_node
+from nodeagent.laptop.deploy.releases import releases
 from nodeagent.machine.docker.responses import parse_log_lines
 from nodeagent.machine.host_wrappers import with_methods
 from nodeagent.machine.model import Entry, JsonObject

@@ -10,7 +10,7 @@ from nodeagent.agent.features.service_failures.records import FailureRecord
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services import failing, releases, tasks
 from nodeagent.diagnose.services.failures import rollback_command
-from nodeagent.laptop.deploy.releases import FAILED, UNFINISHED, UP, Content, History
+from nodeagent.laptop.deploy.releases.releases import FAILED, UNFINISHED, UP, Content, History
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
 from tests.unit.diagnose.probes import FakeProbes

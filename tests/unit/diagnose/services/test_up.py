@@ -11,7 +11,7 @@ from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services.failing import explain_services
 from nodeagent.diagnose.services.tasks import SERVICES
-from nodeagent.laptop.deploy.rollout import StackRollout
+from nodeagent.laptop.deploy.apply.rollout import StackRollout
 from nodeagent.shared.reports.diagnose_report import ServiceList, ServiceVerdict, judge_service
 from nodeagent.shared.service_state import states_of
 from tests.unit.diagnose.services import test_failing

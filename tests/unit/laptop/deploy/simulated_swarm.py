@@ -17,8 +17,8 @@ from unittest.mock import Mock
 import yaml
 
 from nodeagent.core import json_records
+from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.target import (
     AnonymousVolume,
     Disk,

@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 
 from nodeagent.laptop.deploy.observe import observe_services
-from nodeagent.laptop.deploy.plan_output import plan_json, plan_lines
+from nodeagent.laptop.deploy.plan.plan_output import plan_json, plan_lines
+from nodeagent.laptop.deploy.plan.removal_plan import plan_removal
 from nodeagent.laptop.deploy.read.files import read_project
-from nodeagent.laptop.deploy.releases import History
-from nodeagent.laptop.deploy.removal_plan import plan_removal
+from nodeagent.laptop.deploy.releases.releases import History
 from nodeagent.laptop.deploy.translate.fixes import override_file
 from nodeagent.laptop.deploy.translate.stack import translate
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.volumes import refuse_to_remove_data
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -17,7 +17,7 @@ from nodeagent.agent.operations.restore import waiting
 from nodeagent.agent.operations.restore.swarm_objects import create_from_backup
 from nodeagent.core import json_records
 from nodeagent.diagnose.baseline import capture
-from nodeagent.laptop.deploy import releases
+from nodeagent.laptop.deploy.releases import releases
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm import protobuf

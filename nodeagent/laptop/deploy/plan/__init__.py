@@ -1,0 +1,1 @@
+"""The fifth stage of `deploy`: compares the specs with the cluster, without side effects."""

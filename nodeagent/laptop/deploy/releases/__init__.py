@@ -1,0 +1,1 @@
+"""The stored releases of a stack, and `rollback`."""

@@ -1,0 +1,103 @@
+"""Stores a deployment's release in the Swarm before it is applied, and its result afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.plan.plan import Plan
+from nodeagent.laptop.deploy.releases import releases
+from nodeagent.laptop.deploy.releases.releases import UNFINISHED, UP, Content, History, Release
+from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest
+from nodeagent.shared.jobs import has_done_its_work
+from nodeagent.shared.service_state import states_of
+from nodeagent.shared.swarm_listing import SwarmListing
+
+
+@frozen_dataclass
+class ReleaseRecorder:
+    stack: str
+    target: DeployTarget
+    changes: LockedChanges
+    say: Callable[[str], None]
+
+    def store(self, plan: Plan, rollback_to: Release | None) -> History:
+        """Return the history whose current release is the plan's; raises HostError."""
+        history, content = self.read(), releases.planned_content(plan)
+        if history.as_seen(plan.seen) is not history:  # its own command has ended too early
+            self.set_result(history, UP, plan.seen.swarm)
+            history = self.read()
+        if rollback_to:
+            content = replace(rollback_to.content, rollback_to=rollback_to.number)
+        current = history.current
+        # A rollback is always marked as one, so that a second one does not go further back.
+        is_marked = current and (current.content.rollback_to or not rollback_to)
+        if current and is_marked and content.is_same_as(current.content):
+            return self._without_surplus(history)
+        if not releases.fits(content):
+            self.say("Warning: this release is too large to be stored for `rollback`.")
+            return replace(history, has_current=False)
+        contents = [(content, UNFINISHED)]
+        if running := self._first_release(history, plan):
+            contents = [(running, UP), *([] if content.is_same_as(running) else contents)]
+        if error := self.changes.send(history.additions(contents, rollback_to), []).error:
+            raise HostError("store a release of", self.stack, one_line(error))
+        return self._without_surplus(self.read())
+
+    def has_nothing_to_store(self, plan: Plan, history: History) -> bool:
+        """Whether the plan's release is the current one, and is recorded as it runs."""
+        current = history.current
+        if current is None or history.surplus or _result_request(current, UP, plan.seen.swarm):
+            return False
+        return releases.planned_content(plan).is_same_as(current.content)
+
+    def set_result(self, history: History, result: str, swarm: SwarmListing | None = None) -> None:
+        """Record how the current release has ended; for one that is up, also what `swarm` runs."""
+        request = _result_request(history.current, result, swarm) if history.current else None
+        if request is None:
+            return
+        try:
+            error = self.changes.send([request], []).error
+        except HostError as failure:
+            error = failure.cause
+        if error:
+            self.say(one_line(f"Warning: the release's result was not stored: {error}"))
+
+    def read(self) -> History:
+        return History.parse(self.stack, self.target.read_releases(self.stack))
+
+    def _first_release(self, history: History, plan: Plan) -> Content | None:
+        """Return the stack if it is up and has no stored release, so that it is the first."""
+        swarm = plan.seen.swarm
+        states = states_of(swarm, plan.seen.engine.now)
+        own = [
+            states[each.id]
+            for each in swarm.services
+            if each.stack == self.stack and not (each.is_job or each.is_one_off)
+        ]
+        is_up = own and all(each.has_its_tasks or not each.is_awaited for each in own)
+        if history.releases or not is_up:
+            return None
+        content = releases.running_content(self.stack, plan.seen)
+        return content if releases.fits(content) else None
+
+    def _without_surplus(self, history: History) -> History:
+        """Releases go before their secrets do, so each listed release can be deployed."""
+        self.changes.remove("config", [each.name for each in history.surplus])
+        return history
+
+
+def _result_request(
+    release: Release, result: str, swarm: SwarmListing | None
+) -> ObjectRequest | None:
+    replicas, finished = {}, []
+    for service in swarm.services if swarm else ():
+        if service.name in release.content.replicas:
+            replicas[service.name] = service.replicas
+            has_ended = service.is_retired or (swarm and has_done_its_work(swarm, service))
+            finished += [service.name] if has_ended else []
+    return release.with_result(result, replicas, finished)
