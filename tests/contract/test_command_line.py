@@ -282,7 +282,7 @@ def test_a_changing_command_is_interrupted_while_ssh_hangs(accident: str, tmp_pa
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), its_side)
     (tmp_path / "demo/cluster.yaml").write_text("cluster: demo\n")
-    with subprocess.Popen(command, cwd=tmp_path, env=environment, **streams) as process:  # type: ignore[call-overload]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, **streams) as process:
         os.close(its_side)
         wait_until((tmp_path / "hangs").exists, 30, "ssh to be started")
         if accident == "sigterm":

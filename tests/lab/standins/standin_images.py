@@ -211,7 +211,7 @@ def archive(image: str, trusted: Path | None = None) -> Path:
 def install_psql(home: Path) -> None:
     """Give a laptop the image's psql, with its libraries."""
     with tarfile.open(archive("postgres:17")) as image:
-        [manifest] = json.load(image.extractfile("manifest.json"))  # type: ignore[arg-type]
+        [manifest] = json.load(image.extractfile("manifest.json"))
         for name in manifest["Layers"]:
             with tarfile.open(fileobj=image.extractfile(name)) as layer:
                 layer.extractall(home / "postgres")

@@ -335,11 +335,11 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
 
 def test_a_lock_that_cannot_be_made_is_tried_again(rig: Build) -> None:
     class NoLock(FakeFiles):
-        def try_lock(self, path: Path) -> object:  # type: ignore[override]  # it fails before it returns anything
+        def try_lock(self, path: Path) -> object:
             raise HostError("lock", path, "Read-only file system")
 
     agent = rig(fixed(done("fine")))
-    agent.loop.host = replace(agent.loop.host, files=NoLock())  # type: ignore[arg-type]  # a part of them
+    agent.loop.host = replace(agent.loop.host, files=NoLock())
     last = agent.run(2)
     assert last.message == (
         "failing at lock: could not lock /run/nodeagent/lock: Read-only file system"

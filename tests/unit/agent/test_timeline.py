@@ -69,7 +69,7 @@ def make_round(recorder: Timeline, machine: Machine, round_: Round) -> Cycle:
     for name, results in round_.items():
         for took_s, state, message in results:
             machine.clock.t += took_s
-            result = StepResult(name, state, message)  # type: ignore[arg-type] # any word
+            result = StepResult(name, state, message)
             recorder.record_step(result)
         last.append(result)
     cycle = Cycle(tuple(last))

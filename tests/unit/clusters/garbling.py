@@ -160,7 +160,7 @@ def recording_cache(asked: set[str]) -> Callable[[Host], Host]:
     def cached(host: Host) -> Host:
         seen = cached_consul(host)
         get = seen.consul.get
-        seen.consul.get = lambda *prefixes: _NotingEntries(get(*prefixes), asked)  # type: ignore[method-assign]
+        seen.consul.get = lambda *prefixes: _NotingEntries(get(*prefixes), asked)
         return seen
 
     return cached

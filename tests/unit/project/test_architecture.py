@@ -474,7 +474,7 @@ def test_a_secret_never_shows_itself() -> None:
     assert CANARY not in shown
     assert secret.reveal() == CANARY
     with pytest.raises(TypeError):
-        "".join([secret])  # type: ignore[list-item]
+        "".join([secret])
 
 
 def test_join_tokens_are_shown_nowhere_on_the_way() -> None:

@@ -230,6 +230,6 @@ def made_once(make: Callable[P, World]) -> Callable[P, World]:
 
     @functools.wraps(make)
     def copied(*args: P.args, **kwargs: P.kwargs) -> World:
-        return cached_make(*args, **kwargs).copy()  # type: ignore[arg-type] # hashable
+        return cached_make(*args, **kwargs).copy()
 
     return copied

@@ -174,7 +174,7 @@ def test_an_engines_token_allows_only_what_an_engine_needs() -> None:
         "elsewhere",
         classic_swarm.LEADER_KEY,
     ):
-        assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))  # type: ignore[misc]
+        assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))
     assert machine.consul.get("nodeagent/") == {}
     assert denied(machine.consul.tokens)
     assert denied(lambda: machine.consul.register(Service("swarm-manager", 4000, (), {}, ttl_s=9)))
@@ -300,7 +300,7 @@ def request(
 def ask(node: str = "worker22", **values: object) -> Callable[[World], None]:
     def change(world: World) -> None:
         member(world)
-        content = request(node, **values)  # type: ignore[arg-type] # by name
+        content = request(node, **values)
         put(world, KEYS.engine_request(node), content.dump())
 
     return change
@@ -344,9 +344,9 @@ def junk(world: World) -> None:
         (
             replace(good, id="x"),
             replace(good, id="0123456789abcde\n"),
-            replace(good, serial="0"),  # type: ignore[arg-type]
+            replace(good, serial="0"),
             replace(good, address="10.10.0.22\n"),
-            replace(good, request=7),  # type: ignore[arg-type]
+            replace(good, request=7),
         )
     ):
         put(world, f"{SPEC.key_prefix}nodes/bad{number}/engine", bad.dump())
@@ -590,7 +590,7 @@ def alter(**values: object) -> Callable[[World], None]:
     """Its request as it stands in Consul becomes another."""
 
     def change(world: World) -> None:
-        content = replace(asked(world), **values)  # type: ignore[arg-type] # by name
+        content = replace(asked(world), **values)
         put(world, KEYS.engine_request("worker21"), content.dump())
 
     return change
@@ -603,7 +603,7 @@ def entry(text: str) -> Callable[[World], None]:
 def without(*gone: object) -> Callable[[World], None]:
     def change(world: World) -> None:
         for path in gone:
-            worker(world).files.texts.pop(path)  # type: ignore[call-overload] # paths
+            worker(world).files.texts.pop(path)
 
     return change
 
@@ -831,7 +831,7 @@ def test_a_key_is_rotated_and_engines_and_managers_know_each_other_at_every_inst
                     at_ = other.address
                     assert accepted(theirs, own, as_client=False, address=at_), (one.name, at_)
 
-    rotation(world, all_open).rotate(purpose)  # type: ignore[arg-type] # one of them
+    rotation(world, all_open).rotate(purpose)
     converge(world)
     assert engine_tokens(world) == tokens
     after = {name: shown(machine) for name, machine in world.machines.items()}

@@ -167,7 +167,7 @@ def killed_after(world: World, calls: int) -> Callable[..., bool]:
                 if not left[0]:
                     raise Killed
                 left[0] -= 1
-            return bool(whole[name](*arguments))  # type: ignore[operator] # two of a kind
+            return bool(whole[name](*arguments))
 
         return call
 
@@ -423,10 +423,10 @@ def test_secrets_that_no_server_knows_are_not_written_over_others() -> None:
     whole = consul.transact
 
     def late(*ops: Op) -> bool:
-        consul.transact = whole  # type: ignore[method-assign] # back to what it was
+        consul.transact = whole
         host.consul.transact(Op("cas", secrets_key, cluster_secrets.dump(newest).reveal()))
         return whole(*ops)
 
-    consul.transact = late  # type: ignore[method-assign] # the other one is faster
+    consul.transact = late
     with pytest.raises(HostError, match="somebody else is rotating keys"):
         command.rotate("ca")

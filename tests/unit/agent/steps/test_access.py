@@ -106,7 +106,7 @@ def request(
 
 
 def ask(world: World, node: str = "worker22", **values: object) -> None:
-    put(world, KEYS.first_token_request(node), request(**values))  # type: ignore[arg-type] # by name
+    put(world, KEYS.first_token_request(node), request(**values))
 
 
 def made_token(node: str = "worker22", of: str = GENERATION, id_: str = ID) -> str:
@@ -506,7 +506,7 @@ def worker(own: NodeTokens, entries: dict[str, str] | None = None, **changes: ob
     machine = cluster().machines["worker21"]
     state = access.observe(machine.spec, machine.host)
     record = {key: Entry(value, 5) for key, value in (entries or {}).items()}
-    state = replace(state, own_tokens=own, entries=record, **changes)  # type: ignore[arg-type] # by name
+    state = replace(state, own_tokens=own, entries=record, **changes)
     return plan_lines(access.diff(machine.spec, state))
 
 

@@ -602,10 +602,10 @@ def test_a_refused_reboot_fails_the_step_and_is_asked_for_again() -> None:
     def refuse() -> None:
         raise HostError("run systemctl reboot for", "reboot", "Operation inhibited by apt")
 
-    allowed, droplet.systemd.reboot = droplet.systemd.reboot, refuse  # type: ignore[method-assign]
+    allowed, droplet.systemd.reboot = droplet.systemd.reboot, refuse
     assert droplet.cycle().state == "failing"
     assert not droplet.is_going_down
-    droplet.systemd.reboot = allowed  # type: ignore[method-assign]
+    droplet.systemd.reboot = allowed
     assert droplet.converge().message == ALL_ON
 
 

@@ -311,7 +311,7 @@ class Refused:
 
 def refused(consul: Refused, spec: NodeSpec) -> str:
     machine = World().machine(spec, "10.10.0.11")
-    host = replace(machine.host, consul=consul)  # type: ignore[arg-type] # a part of one
+    host = replace(machine.host, consul=consul)
     return quorum.observe(spec, host).key_problem
 
 
@@ -376,7 +376,7 @@ def test_a_leader_without_a_working_read_is_no_quorum() -> None:
         def consul_servers(self, domain: str) -> tuple[str, ...]:
             return (f"server12.node.dc1.{domain}.", f"server13.node.dc1.{domain}.")
 
-    stale = replace(host, consul=Stale(), resolver=Named())  # type: ignore[arg-type] # parts of them
+    stale = replace(host, consul=Stale(), resolver=Named())
     with pytest.raises(HostError, match="No cluster leader"):
         quorum.observe(make_spec(security="off"), stale)
 

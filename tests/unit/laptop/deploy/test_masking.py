@@ -51,7 +51,7 @@ def _swarm(monkeypatch):
     swarm, patch = SimulatedSwarm(), monkeypatch.setattr
     directory = ClusterDirectory(Path("demo"), LocalFiles())
     # No node is called, so there is no shell.
-    cluster = RemoteCluster(directory, (), None, swarm.clock, say, say_on_stderr)  # type: ignore[arg-type]
+    cluster = RemoteCluster(directory, (), None, swarm.clock, say, say_on_stderr)
     for command in ("deploy", "rollback"):
         patch(f"nodeagent.commands.{command}.open_cluster", lambda *_, **__: cluster)
         patch(f"nodeagent.commands.{command}.logins_for", lambda *_: {})

@@ -186,7 +186,7 @@ def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
         fast.publish_services()
         return seen
 
-    slow.engine.swarm_ingress_services = ask_slowly  # type: ignore[method-assign] # a slow call
+    slow.engine.swarm_ingress_services = ask_slowly
     publisher(slow).publish_services()
     assert json.loads(published(world))[0]["name"] == "newer"
 

@@ -265,6 +265,6 @@ def test_the_registrar_runs_by_itself(
         stop.set()
         registrar.request_resync()
 
-    worker.consul.register_container = register_and_stop  # type: ignore[method-assign]
+    worker.consul.register_container = register_and_stop
     registrar.run(stop)
     assert ID in statuses(worker)

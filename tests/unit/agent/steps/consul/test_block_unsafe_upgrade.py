@@ -47,7 +47,7 @@ def running(version: str, *other_versions: str, **changes: object) -> ConsulStat
         members=servers(version, *other_versions),
         has_image=False,
     )
-    return replace(state, **changes)  # type: ignore[arg-type] # of any field
+    return replace(state, **changes)
 
 
 def requesting(image: str, role: str = "server") -> NodeSpec:

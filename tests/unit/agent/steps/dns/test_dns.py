@@ -464,7 +464,7 @@ def test_resolved_that_cannot_listen_is_restarted_once_and_then_named() -> None:
         type(machine.systemd).restart(machine.systemd, name)
         machine.network.is_resolved_listening = False
 
-    machine.systemd.restart = too_old  # type: ignore[method-assign] # a machine with systemd 245
+    machine.systemd.restart = too_old
     first = converge(machine)
     assert sum(line.startswith("do restart systemd-resolved") for line in first) == 1
     assert "does not listen" in first[-2]
@@ -477,7 +477,7 @@ def test_a_machine_without_resolved_is_not_asked_about_it() -> None:
     def refuse(interface: str) -> tuple[str, ...]:
         raise AssertionError(interface)
 
-    machine.resolver.routing_domains = refuse  # type: ignore[method-assign] # a call that fails
+    machine.resolver.routing_domains = refuse
     assert converge(machine)[-1:] == DONE_PLAIN
 
 

@@ -46,7 +46,7 @@ class Site:
         self.machines = three_nodes().machines
         self.server, self.worker = self.machines["server11"], self.machines[NODE]
         # The stand-in does not declare the whole protocol.
-        self.host = replace(self.worker.host, files=Files(self, self.worker.files))  # type: ignore[arg-type]
+        self.host = replace(self.worker.host, files=Files(self, self.worker.files))
         self.services: list[SwarmService] = []
         vars(self.server.engine).update(
             swarm_services=lambda: self.services, swarm_service_tasks=list
