@@ -18,6 +18,7 @@ from nodeagent.commands.arguments import add_spec_option, require_root
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.errors import Exit, HostError
+from nodeagent.core.tables import wrap_row
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, pause_notice
 
 if TYPE_CHECKING:
@@ -94,10 +95,10 @@ def plan_text(
     for row in rows:
         head = f"  {row['name']:9} "
         for message in _plan_messages(row):
-            lines += wrap_text.wrap_row(head, message, "", columns)
+            lines += wrap_row(head, message, "", columns)
             head = " " * len(head)  # only the first message has the step's name
         if row["is_known"] and row["blocked"]:
-            lines += wrap_text.wrap_row(head, f"fix: {row['fix']}", "", fix_columns or columns)
+            lines += wrap_row(head, f"fix: {row['fix']}", "", fix_columns or columns)
     return "\n".join(lines) + "\n"
 
 

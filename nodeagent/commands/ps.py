@@ -13,7 +13,8 @@ from nodeagent.commands.parser import add_command
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import Exit, own_line
 from nodeagent.core.quantities import format_duration
-from nodeagent.core.wrap_text import columns, lay_out_table
+from nodeagent.core.tables import lay_out_table
+from nodeagent.core.wrap_text import columns
 
 if TYPE_CHECKING:
     from nodeagent.laptop.applications.ps import Overview, PortRow, ServiceRow, TaskRow, VolumeRow

@@ -19,6 +19,7 @@ from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.json_text import nested_object
+from nodeagent.core.tables import wrap_row
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
@@ -122,7 +123,7 @@ def format_table(listed: JsonObject, columns: int) -> str:
         name = service["name"]
         if not service["instances"]:
             head = f"  {STATE_SYMBOLS['failing']}  "
-            lines += wrap_text.wrap_row(
+            lines += wrap_row(
                 head,
                 f"{name[:MAX_INVALID_NAME_LENGTH]}: Consul cannot look up this service name",
                 "",
@@ -135,6 +136,6 @@ def format_table(listed: JsonObject, columns: int) -> str:
             head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
             image = instance["image"].rpartition("/")[2]
             details = f"{instance['node']}  {image}".strip()
-            lines += wrap_text.wrap_row(head, details, "", columns)
+            lines += wrap_row(head, details, "", columns)
             name = ""  # shown only for the first instance
     return "\n".join(lines) + "\n"

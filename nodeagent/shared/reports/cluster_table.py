@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.core.wrap_text import wrap_command, wrap_paragraph, wrap_row
+from nodeagent.core.tables import wrap_row
+from nodeagent.core.wrap_text import wrap_command, wrap_paragraph
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.recovery_records import laptop_command, restore_command

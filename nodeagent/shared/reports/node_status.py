@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph, wrap_row
+from nodeagent.core.tables import wrap_row
+from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Files
