@@ -201,8 +201,7 @@ def _show_journal(arguments: argparse.Namespace) -> int:
 
 def _for_terminal(line: str) -> str:
     """Wrap a line on a terminal, so that only a node's name or a time is at the margin."""
-    from nodeagent.commands.messages import wrap_words
-    from nodeagent.core.wrap_text import columns
+    from nodeagent.core.wrap_text import columns, wrap_words
 
     return "\n".join(wrap_words(line, columns(), _INDENT)) if sys.stdout.isatty() else line
 

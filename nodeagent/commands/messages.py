@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import re
 import sys
-import textwrap
 import threading
 
 from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core.errors import for_terminal
 from nodeagent.core.progress import Done, Progress
-from nodeagent.core.wrap_text import terminal_size, wrap_command
+from nodeagent.core.wrap_text import terminal_size, wrap_command, wrap_words
 from nodeagent.machine import standard_streams, terminal
 
 _PROGRAMS = (
@@ -29,8 +28,6 @@ _PROGRAMS = (
     r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
 )
 _COMMAND_LINE = re.compile(rf"( +)((?:sudo )?(?:{'|'.join(_PROGRAMS)}).*)")
-_KEPT_TOGETHER = re.compile(r"`[^`]+`|(?<!\S)--[a-z-]+ [A-Z]+\b")
-_NO_BREAK = "\0"  # stands for a space while textwrap works
 
 _progress_rows = terminal.ProgressRows()
 _lock = threading.Lock()  # several machines are worked on at once
@@ -67,22 +64,3 @@ def wrap_message(message: str, columns: int) -> str:
             margin = " " * (len(line) - len(line.lstrip(" ")))
             lines += wrap_words(line, columns, f"{margin}  ")
     return "\n".join(lines)
-
-
-def wrap_words(text: str, columns: int, indent: str) -> list[str]:
-    """Wrap a line between words, and begin each continuation line with `indent`."""
-    if len(text) <= columns:
-        return [text]
-
-    def join_words(found: re.Match[str]) -> str:
-        fits = len(f"{indent}({found[0]}),") <= columns
-        return found[0].replace(" ", _NO_BREAK) if fits else found[0]
-
-    lines = textwrap.wrap(
-        _KEPT_TOGETHER.sub(join_words, text),
-        columns,
-        subsequent_indent=indent,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
-    return [line.replace(_NO_BREAK, " ") for line in lines]

@@ -8,6 +8,8 @@ import shutil
 import sys
 import textwrap
 
+_KEPT_TOGETHER = re.compile(r"`[^`]+`|(?<!\S)--[a-z-]+ [A-Z]+\b")
+_NO_BREAK = "\0"  # stands for a space while textwrap works
 # A word for the shell, or a comment. Quotes within "$(…)" can be nested, so that runs to the last.
 _SHELL_WORD = re.compile(r"""#.*|(?:'[^']*'|"[^"]*\$\(.*"|"(?:\\.|[^"\\])*"|\\.|\S)+""")
 # One of these words outside of quotes and comments shows that advice is a sentence.
@@ -19,6 +21,25 @@ def wrap_paragraph(message: str, columns: int) -> list[str]:
     width = max(columns - 2, 20)
     first, *rest = _fill(message, width)
     return [first, *("  " + line for line in rest)]
+
+
+def wrap_words(text: str, columns: int, indent: str) -> list[str]:
+    """Wrap a line between words, and begin each continuation line with `indent`."""
+    if len(text) <= columns:
+        return [text]
+
+    def join_words(found: re.Match[str]) -> str:
+        fits = len(f"{indent}({found[0]}),") <= columns
+        return found[0].replace(" ", _NO_BREAK) if fits else found[0]
+
+    lines = textwrap.wrap(
+        _KEPT_TOGETHER.sub(join_words, text),
+        columns,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return [line.replace(_NO_BREAK, " ") for line in lines]
 
 
 def wrap_command(command: str, columns: int, indent: str) -> list[str]:

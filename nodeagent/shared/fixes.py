@@ -7,18 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Literal
 
+from nodeagent.core.advice import Fix as Fix
+from nodeagent.core.advice import Risk as Risk
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 
-Risk = Literal[
-    "safe",  # it stops nothing and deletes nothing
-    "restarts",
-    "stops",  # a program or a port that somebody else may need
-    "unknown",  # advice in words, which leaves the commands to the owner
-    "loses-data",
-]
 #: The risks, the worst first, with the line that is printed below such a fix.
 RISK_SENTENCES: dict[Risk, str] = {
     "loses-data": "this deletes something permanently",
@@ -29,21 +22,6 @@ RISK_SENTENCES: dict[Risk, str] = {
 }
 A_SERVER = "a server"
 LAPTOP = "your computer"
-
-
-@frozen_dataclass
-class Fix:
-    """One line of a finding's `fix`."""
-
-    command: str
-    risk: Risk
-    place: str = ""  # A_SERVER, LAPTOP or from `node_place`; "" for the node that has the finding
-    comment: str = ""  # what the owner has to know before typing it
-    stops_engine: bool = False  # and its containers, even if only for a restart
-    updates_service: bool = False  # so the Swarm restarts tasks that it had given up on
-
-    def __str__(self) -> str:
-        return with_comment(self.command, self.place, self.comment)
 
 
 Fixes = tuple[Fix, ...]
@@ -57,8 +35,7 @@ loses_data = partial(Fix, risk="loses-data")
 
 def with_comment(command: str, place: str, comment: str = "") -> str:
     """Return a line that can be pasted into a shell: `COMMAND  # on PLACE, COMMENT`."""
-    remarks = ", ".join(filter(None, (place and f"on {place}", comment)))
-    return f"{command}  # {remarks}" if remarks else command
+    return str(Fix(command, place=place, comment=comment))
 
 
 def place_in(line: str) -> str:
