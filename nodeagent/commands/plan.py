@@ -18,7 +18,7 @@ from nodeagent.commands.arguments import add_spec_option, require_root
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.errors import Exit, HostError
-from nodeagent.core.tables import wrap_row
+from nodeagent.core.tables import row_heads, wrap_row
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, pause_notice
 
 if TYPE_CHECKING:
@@ -92,13 +92,14 @@ def plan_text(
     lines = []
     if paused:
         lines += wrap_text.wrap_paragraph(pause_notice(paused), columns)
-    for row in rows:
-        head = f"  {row['name']:9} "
-        for message in _plan_messages(row):
-            lines += wrap_row(head, message, "", columns)
-            head = " " * len(head)  # only the first message has the step's name
+    for row, head in zip(rows, row_heads([(row["name"],) for row in rows]), strict=True):
+        first, *others = _plan_messages(row)
+        lines += wrap_row(head, first, "", columns)
+        indent = " " * len(head)
+        for message in others:
+            lines += wrap_row(indent, message, "", columns)
         if row["is_known"] and row["blocked"]:
-            lines += wrap_row(head, f"fix: {row['fix']}", "", fix_columns or columns)
+            lines += wrap_row(indent, f"fix: {row['fix']}", "", fix_columns or columns)
     return "\n".join(lines) + "\n"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import textwrap
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +12,7 @@ from nodeagent.commands.parser import add_command
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import Exit, own_line
 from nodeagent.core.quantities import format_duration
-from nodeagent.core.tables import lay_out_table
+from nodeagent.core.tables import table_lines
 from nodeagent.core.wrap_text import columns
 
 if TYPE_CHECKING:
@@ -105,15 +104,8 @@ def _usage_tables(overview: Overview, usage: Usage) -> list[list[str]]:
 
 
 def _table(titles: Sequence[str], rows: Sequence[Row]) -> list[str]:
-    width = max(columns(), 20)
     cells = [[one_line(cell) or "-" for cell in row] for row, _ in rows]
-    lines, *laid_out = lay_out_table([titles, *cells], width)
-    for row_lines, (_, remark) in zip(laid_out, rows, strict=True):
-        lines += row_lines
-        lines += textwrap.wrap(
-            remark, width, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False
-        )
-    return lines
+    return table_lines(titles, cells, columns(), notes=[remark for _, remark in rows])
 
 
 def _service_row(service: ServiceRow, now: float) -> Row:

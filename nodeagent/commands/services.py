@@ -19,7 +19,7 @@ from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.tables import wrap_row
+from nodeagent.core.tables import table_lines
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
@@ -116,26 +116,16 @@ def format_table(listed: JsonObject, columns: int) -> str:
     services = listed["services"]
     if not services:
         return "\n".join(wrap_text.wrap_paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
-    names = [service["name"] for service in services if service["instances"]]
-    name_width = min(max(map(len, names), default=0), 24)
-    lines = []
+    rows, notes = [], []
     for service in services:
         name = service["name"]
         if not service["instances"]:
-            head = f"  {STATE_SYMBOLS['failing']}  "
-            lines += wrap_row(
-                head,
-                f"{name[:MAX_INVALID_NAME_LENGTH]}: Consul cannot look up this service name",
-                "",
-                columns,
-            )
+            rows.append((STATE_SYMBOLS["failing"], name[:MAX_INVALID_NAME_LENGTH], "", "", ""))
+            notes.append("Consul cannot look up this service name")
         for instance in service["instances"]:
             symbol = STATE_SYMBOLS[STEP_STATE_BY_HEALTH[instance["state"]]]
-            if len(name) > name_width:
-                name = f"{name[: name_width - 1]}…"
-            head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
             image = instance["image"].rpartition("/")[2]
-            details = f"{instance['node']}  {image}".strip()
-            lines += wrap_row(head, details, "", columns)
+            rows.append((symbol, name, instance["place"], instance["node"], image))
+            notes.append("")
             name = ""  # shown only for the first instance
-    return "\n".join(lines) + "\n"
+    return "\n".join(table_lines((), rows, columns, indent="  ", notes=notes)) + "\n"

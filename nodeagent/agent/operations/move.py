@@ -25,6 +25,8 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
+from nodeagent.core.tables import table_lines
+from nodeagent.core.wrap_text import columns
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
@@ -37,7 +39,6 @@ from nodeagent.shared.records.volume_records import (
     VolumeRestore,
     WantedVolume,
 )
-from nodeagent.shared.reports.backup_list import table
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.companions import with_companions
 from nodeagent.shared.volumes.locations import Locations
@@ -276,7 +277,9 @@ class Move:
         sizes = _sizes(move, records)
         rows = [(name, format_size(size) if size else "unknown") for name, size in sizes.items()]
         self.say(f"This moves from {move.source} to {move.node}:")
-        for line in table([("VOLUME", "SIZE AT ITS LAST BACKUP"), *rows]):
+        for line in table_lines(
+            ("VOLUME", "SIZE AT ITS LAST BACKUP"), rows, columns(), indent="  "
+        ):
             self.say(line)
         if names := ", ".join(each.name for each in jobs.services_to_hold(swarm, move)):
             self.say(

@@ -11,6 +11,7 @@ from typing import Any
 from nodeagent.core.errors import UsageError
 from nodeagent.core.file_limits import MACHINE_LIST
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.tables import UNLIMITED, table_lines
 from nodeagent.laptop.machines import ansible, documents, rows, tables
 from nodeagent.laptop.machines.rows import ListedMachine, Row
 from nodeagent.machine.ssh.login import Login
@@ -287,13 +288,11 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
 
 def dump(targets: Sequence[Target]) -> str:
     """Return a table of these machines, which `parse_lines` can read back."""
-    table = [rows.TABLE_HEADINGS]
+    table = []
     for target in targets:
         role = "unclear" if target.is_role_unclear else target.role
         table.append((target.name, target.ssh, target.address, role))
-    widths = [max(len(cell) for cell in column) for column in zip(*table, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]
-    return "\n".join(lines) + "\n"
+    return "\n".join(table_lines(rows.TABLE_HEADINGS, table, UNLIMITED)) + "\n"
 
 
 # -- Format detection

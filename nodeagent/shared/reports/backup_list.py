@@ -10,6 +10,8 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_duration, format_size
+from nodeagent.core.tables import table_lines
+from nodeagent.core.wrap_text import columns
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_volumes import (
@@ -80,11 +82,11 @@ class BackupListing:
 def lines(listing: BackupListing, now: float) -> Iterator[str]:
     """Yield the list as text. The rows of its table are indented, and the messages are not."""
     yield f"backups: {listing.message}"
+    rows = []
     for backup in listing.backups:
-        flags = [
-            flag for flag, is_set in (("here", backup.is_here), ("sent", backup.is_sent)) if is_set
-        ]
-        yield f"  {backup.name}  {-(-backup.size // 1024):7} KiB  {', '.join(flags)}".rstrip()
+        places = ", ".join(["here"] * backup.is_here + ["sent"] * backup.is_sent)
+        rows.append((backup.name, f"{-(-backup.size // 1024):7} KiB", places))
+    yield from table_lines((), rows, columns(), indent="  ")
     if listing.backups:
         replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
@@ -106,21 +108,16 @@ def volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
     """Yield a table of the volumes' last backups, whose rows are indented."""
     if not volumes:
         return
-    rows = [("VOLUME", "NODE", "SIZE", "AGE", "BACKUP")]
+    rows = []
     for each in volumes:
         node = each.node + " (lost)" * each.is_lost + " (stray)" * each.is_stray
         age = format_duration(max(now - each.taken_at, 0))
         last = (format_size(each.size), age, CONSISTENCIES.get(each.consistency, ""))
         rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))
     yield "volumes:"
-    yield from table(rows)
-
-
-def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the rows indented, with their columns aligned."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+    yield from table_lines(
+        ("VOLUME", "NODE", "SIZE", "AGE", "BACKUP"), rows, columns(), indent="  "
+    )
 
 
 # -- Contents of one backup

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.core.tables import wrap_row
+from nodeagent.core.tables import table_lines, wrap_row
 from nodeagent.core.wrap_text import wrap_command, wrap_paragraph
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.recovery_records import laptop_command, restore_command
 from nodeagent.shared.reports.node_status import notices_in
 
-GAP = "  "  # between two columns
 UNKNOWN = "-"
-# What a worker has registered can be of any length.
-MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
-MIN_NAME_WIDTH = 12  # columns are left out before names are cut to less than this
-LEFT_OUT_FIRST = ("DOCKER", "AGENT", "ADDRESS", "TASKS")
-
-Columns = dict[str, list[str]]  # the cells by their heading, in the order in which they are shown
+MAX_CELL_LENGTH = 253  # of a host name; what a worker has registered can be of any length
 
 
 def lost_quorum_advice(directory: str, *, has_server: bool) -> str:
@@ -62,37 +56,13 @@ def format_table(
 
 
 def _node_rows(nodes: Sequence[JsonObject], columns: int) -> list[str]:
-    """Return the heading, and one line for each node."""
+    """Return the table of the nodes, without the columns that are unknown for all of them."""
     if not nodes:
         return []
-    table = _known_columns(nodes)
-    names = table.pop("NAME")
-    needed_width = min(_width("NAME", names), MIN_NAME_WIDTH)
-    for heading in LEFT_OUT_FIRST:
-        if _width_left(table, columns) < needed_width:
-            table.pop(heading, None)
-    name_width = max(_width_left(table, columns), needed_width)
-    table = {"NAME": [_shorten(name, name_width) for name in names], **table}
-
-    padded_columns = []
-    for heading, cells in table.items():
-        width = _width(heading, cells)
-        padded_columns.append([cell.ljust(width) for cell in (heading, *cells)])
-    return [GAP.join(row).rstrip() for row in zip(*padded_columns, strict=True)]
-
-
-def _known_columns(nodes: Sequence[JsonObject]) -> Columns:
-    """Return the columns, without those that are unknown for all nodes."""
-    table: Columns = {}
-    for node in nodes:
-        for heading, cell in _cells(node).items():
-            shown = _shorten(cell, MAX_WIDTHS.get(heading, len(cell)))
-            table.setdefault(heading, []).append(shown or UNKNOWN)
-    return {
-        heading: cells
-        for heading, cells in table.items()
-        if heading == "NAME" or set(cells) != {UNKNOWN}
-    }
+    cells = [_cells(node) for node in nodes]
+    titles = [title for title in cells[0] if any(each[title] for each in cells)]
+    rows = [[each[title][:MAX_CELL_LENGTH] or UNKNOWN for title in titles] for each in cells]
+    return table_lines(titles, rows, columns)
 
 
 def _cells(node: JsonObject) -> dict[str, str]:
@@ -109,23 +79,6 @@ def _cells(node: JsonObject) -> dict[str, str]:
         "DOCKER": node.get("engine_version", "").partition("+")[0],  # Debian's: 26.1.5+dfsg1
         "TASKS": "" if tasks is None else str(tasks),
     }
-
-
-def _width(heading: str, cells: Sequence[str]) -> int:
-    return max(map(len, (heading, *cells)))
-
-
-def _width_left(table: Columns, columns: int) -> int:
-    return columns - sum(_width(heading, cells) + len(GAP) for heading, cells in table.items())
-
-
-def _shorten(text: str, width: int) -> str:
-    """Leave out the middle of a text that is too long: names differ at their start or end."""
-    if len(text) <= width:
-        return text
-    head = (width - 1) // 2
-    tail = width - 1 - head
-    return f"{text[:head]}…{text[-tail:]}"
 
 
 def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.tables import wrap_row
+from nodeagent.core.tables import row_heads, wrap_row
 from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph
 
 if TYPE_CHECKING:
@@ -106,10 +106,8 @@ def status_text(
     lines = wrap_paragraph(f"{status['node']}: {message}", columns)
     steps = status["steps"]
     shown = steps if with_all_steps else _steps_that_matter(status)
-    name_width = max(map(len, shown), default=0)
-    for name, step in shown.items():
-        state = "failing" if step.get("code") in FAILURE_CODES else step["state"]
-        head = f"  {STATE_SYMBOLS[state]:2}  {name:{name_width}}  "
+    heads = row_heads([(_symbol_of(step), name) for name, step in shown.items()])
+    for step, head in zip(shown.values(), heads, strict=True):
         time = _time_of(step) if with_all_steps else ""
         lines += _step_lines(head, step, time, columns, fix_columns or columns)
     if notices:
@@ -157,6 +155,10 @@ def _steps_that_matter(status: Status) -> dict[str, Step]:
         if step["state"] != "done" or step.get("code") or (is_healthy and name in MAIN_STEPS):
             shown[name] = step
     return shown
+
+
+def _symbol_of(step: Step) -> str:
+    return STATE_SYMBOLS["failing" if step.get("code") in FAILURE_CODES else step["state"]]
 
 
 def _time_of(step: Step) -> str:

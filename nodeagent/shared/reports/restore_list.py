@@ -7,10 +7,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.quantities import exact_time, format_size
+from nodeagent.core.tables import table_lines
+from nodeagent.core.wrap_text import columns
 from nodeagent.shared.backups.choice import describe_cluster, directory_of
 from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
 from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
-from nodeagent.shared.reports.backup_list import CONSISTENCIES, table
+from nodeagent.shared.reports.backup_list import CONSISTENCIES
 
 MAX_ROWS = 5  # of one volume or cluster, in the short list
 _ROLES = {"stray": "of a stray copy", "replaced": "before a restore", "precopy": "during a move"}
@@ -75,9 +77,8 @@ def lines(stored: StoredBackups, command: str, *, is_short: bool) -> Iterator[st
         tables.append((one_line(f"volume/{last.volume} in {last.repository}{remark}"), rows))
     for title, rows in tables:
         yield f"{title}:"
-        yield from table(
-            [("TAKEN (UTC)", "SIZE", "NODE", ""), *rows[: MAX_ROWS if is_short else None]]
-        )
+        shown = rows[: MAX_ROWS if is_short else None]
+        yield from table_lines(("TAKEN (UTC)", "SIZE", "NODE", ""), shown, columns(), indent="  ")
         if is_short and len(rows) > MAX_ROWS:
             yield f"  and {len(rows) - MAX_ROWS} more, back to {rows[-1][0]}"
     if not tables:
@@ -124,7 +125,9 @@ def plan_lines(restores: Iterable[VolumeRestore]) -> Iterator[str]:
                 if backup.consistency != "consistent":
                     remarks.append(f"That backup of {volume.name} {consequence(backup)}.")
     if rows:
-        yield from table([("VOLUME", "TAKEN (UTC)", "SIZE", "NODE"), *rows])
+        yield from table_lines(
+            ("VOLUME", "TAKEN (UTC)", "SIZE", "NODE"), rows, columns(), indent="  "
+        )
     yield from remarks
 
 

@@ -101,8 +101,9 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
     listed = services.read(answers)
     assert_fits(listed, "services.schema.json")
     assert services.format_table(listed, 80).splitlines() == [
-        "  !!  shop//web[2J: Consul cannot look up this service name",
-        "  ok  web  10.10.0.21:80          worker21",
+        "  !!  shop//web[2J",
+        "    Consul cannot look up this service name",
+        "  ok  web           10.10.0.21:80  worker21",
     ]
 
 

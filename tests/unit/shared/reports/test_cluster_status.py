@@ -175,12 +175,12 @@ def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
     assert max(map(len, lines)) <= columns
 
 
-def test_long_names_are_told_apart_and_cost_no_column() -> None:
+def test_long_names_are_not_cut_and_cost_no_column() -> None:
     names = [f"{site}-{'production-' * 4}{number}" for site in ("ams", "fra") for number in (1, 2)]
     cluster = cluster_status.read(probes(*(agent(name, READY) for name in names)))
-    heading, *rows = cluster_table.format_table(cluster, 80).splitlines()[:5]
+    heading, *rows = cluster_table.format_table(cluster, 80).splitlines()[:9]
     assert heading.split() == ["NAME", "ROLE", "STATE", "ADDRESS", "AGENT", "DOCKER"]
-    assert len({row.split()[0] for row in rows}) == 4
+    assert rows[::2] == names
     assert max(map(len, (heading, *rows))) <= 80
 
 
