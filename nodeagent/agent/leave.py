@@ -162,8 +162,8 @@ def _move_tasks(
         return block(answer.message, fix="correct that; or first: nodeagent drain --force")
     if answer.state == "done":
         return None
-    progress = answer.message.removeprefix("waiting for ")
-    return Plan(waits_for=progress, public_wait="this node's tasks to move to others")
+    awaited = "this node's tasks to move to others"
+    return Plan(waits_for=answer.waits_for or f"{awaited}: {answer.message}", public_wait=awaited)
 
 
 def _may_be_in_use(keys: KvKeys, state: DepartureState) -> bool:

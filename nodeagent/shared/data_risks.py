@@ -40,8 +40,11 @@ class DataRisk:
         if self.kind == "ambiguous-name":
             others = " and ".join(self.services)
             return one_line(f"service {self.service} uses the name {self.subject} of {others}")
+        return self.describe_writers(f"two tasks of service {self.service}")
+
+    def describe_writers(self, tasks: str = "two tasks") -> str:
         when = "in an update" if self.kind == "start-first" else "on one node"
-        return one_line(f"two tasks of service {self.service} can write to {self.subject} {when}")
+        return one_line(f"{tasks} can write to {self.subject} {when}")
 
 
 def find_risks(services: Sequence[SwarmService], shared: SharedStorage) -> list[DataRisk]:

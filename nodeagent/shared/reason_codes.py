@@ -15,6 +15,7 @@ ReasonCode = Literal[
     "swap-accounting-off",
     "self-test-due",  # no container has been tested with this Engine and kernel; nothing is wrong
     "self-test-failed",
+    "recovery-advised",  # the step's message or fix suggests `nodeagent recover`
     "not-checked",  # of a finding: this machine lacks something that the check needs
     # Of a restart, a reboot, a drain or an update that is postponed
     "quorum-at-risk",  # another server is missing

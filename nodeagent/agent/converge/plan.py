@@ -43,7 +43,7 @@ class Plan:
     summary: str = ""  # describes the state when nothing is left to do
     is_pending: bool = False  # done on this node but not on others, so it soon runs again
     notice: str = ""  # shown in the status line of the whole node, though the step is done
-    detail: str = ""  # the end of `summary` that `code` stands for
+    detail: str = ""  # the problem that `code` or `notice` stands for, as `diagnose` reports it
     code: ReasonCode = ""
     # Set by a step that only waits for another node's answer, and has changed nothing that affects
     # other steps. The step runs again after this time at the earliest, unless there is an event.

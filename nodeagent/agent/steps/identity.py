@@ -407,6 +407,7 @@ def _check_address_and_name(spec: NodeSpec, state: IdentityState) -> Plan | None
         if state.recorded:  # it has had an address before
             recover = laptop_command(spec.cluster)
             fix += f"; if its network has new addresses, on your computer: {recover}"
+            return block(state.address_problem, fix=fix, code="recovery-advised")
         return block(state.address_problem, fix=fix)
     if state.namesake_address:
         # In Consul it would treat that node's services and checks as its own, and deregister them.

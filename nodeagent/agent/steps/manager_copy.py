@@ -188,11 +188,14 @@ def _plan_without_leader(spec: NodeSpec, swarm: SwarmInfo, problem: str) -> Plan
     recover = f"on your computer: {laptop_command(directory_name(spec))}"
     if swarm.state != "error":
         hint = f"; if most managers are lost, {recover}"
-        return wait(f"a leader of the Swarm, because {problem}", private=hint)
-    fix = f"if the other managers have a quorum: {REJOIN_COMMAND}; otherwise, {recover}"
+        return wait(
+            f"a leader of the Swarm, because {problem}", private=hint, code="recovery-advised"
+        )
+    problem += f": {swarm.error}"
     if spec.servers == 1:
-        fix = _restore_advice(spec)
-    return block(f"{problem}: {swarm.error}", fix=fix, effect="restarts-engine")
+        return block(problem, fix=_restore_advice(spec), effect="restarts-engine")
+    fix = f"if the other managers have a quorum: {REJOIN_COMMAND}; otherwise, {recover}"
+    return block(problem, fix=fix, effect="restarts-engine", code="recovery-advised")
 
 
 def _block_demotion(

@@ -216,8 +216,12 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
 
 def _with_notice(spec: NodeSpec, state: MembersState, plan: Plan) -> Plan:
     """Add the most urgent notice: about lost tokens, lost servers, or a node that is kept."""
-    if notice := _lost_tokens_notice(spec, state):
-        return replace(plan, notice=notice)
+    if problem := _describe_lost_tokens(state):
+        notice = (
+            f"{problem}; restore its snapshot, or run `{laptop_command(spec.cluster)}` on your "
+            f"computer, or on each of them: {NEW_TOKEN_COMMAND}"
+        )
+        return replace(plan, notice=notice, detail=problem)
     lost = json_records.parse(LostServers, state.entry(KvKeys(spec.key_prefix).lost_servers).value)
     if lost is not None and lost.missing(state.voters):
         notice = f"{lost.describe(state.voters)} (nodeagent diagnose explains this)"
@@ -417,8 +421,8 @@ def _wrongly_listed_nodes(state: MembersState) -> Iterator[tuple[str, str]]:
 # -- Lost tokens
 
 
-def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
-    """Return a message that lists the workers without a token, and the fix; "" for none.
+def _describe_lost_tokens(state: MembersState) -> str:
+    """Return a message that lists the workers without a token; "" for none.
 
     Workers can still be in the Swarm after Consul has lost their tokens. A server whose Consul is
     empty continues as on a new machine: it records the Swarm that it is in, and creates the tokens
@@ -431,12 +435,7 @@ def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
     workers = _workers_without_token(state)
     if not workers:
         return ""
-    names = join_first(workers, MAX_NAMES)
-    return (
-        f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or "
-        f"run `{laptop_command(spec.cluster)}` on your computer, or on each of them: "
-        f"{NEW_TOKEN_COMMAND}"
-    )
+    return f"Consul has lost its data, or these workers' tokens: {join_first(workers, MAX_NAMES)}"
 
 
 def _workers_without_token(state: MembersState) -> list[str]:

@@ -39,6 +39,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Member
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.drain_records import DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
@@ -368,12 +369,14 @@ def _wait_for_servers(
 ) -> Plan:
     """Wait for more servers; `missing` are the addresses in `join` at which there is no member."""
     details = f"; not seen: {', '.join(missing)}" if missing else ""
+    code: ReasonCode = ""
     if state.had_quorum and server_count < spec.majority:
+        code = "recovery-advised"
         details += (
             f"; if servers are permanently lost, on your computer: {laptop_command(spec.cluster)}"
         )
     alive = f"{server_count} of {spec.servers} servers are alive"
-    waiting = wait("Consul's quorum", private=f": {alive}{details}")
+    waiting = wait("Consul's quorum", private=f": {alive}{details}", code=code)
     if state.is_alone:
         return _retry_auto_join(spec, state, waiting)
     return waiting

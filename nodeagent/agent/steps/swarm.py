@@ -400,7 +400,11 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
             return change(query)
     hints = "" if spec.is_server else _HINT_IF_REMOVED
     hints += _recovery_hint(spec, state)
-    return wait("the Engine to reach its Swarm's managers", private=hints)
+    return wait(
+        "the Engine to reach its Swarm's managers",
+        private=hints,
+        code="recovery-advised" if state.has_lost_managers else "",
+    )
 
 
 def _recovery_hint(spec: NodeSpec, state: NativeState) -> str:
@@ -501,6 +505,7 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
             f"Swarm {record.swarm_id} has no manager, and its state is in {paths.RECOVERY_COPIES}",
             fix=f"on your computer: {laptop_command(spec.cluster)}",
             effect="restarts-engine",
+            code="recovery-advised",
         )
     if not managers and state.has_left_state_behind:
         return block(
@@ -585,13 +590,16 @@ def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo)
     fix = f"give this machine {swarm.address} back; otherwise, on your computer: "
     fix += laptop_command(spec.cluster)
     if answering < needed and not unreachable_managers:
-        return block(f"{problem}, and the Swarm has no quorum without it", fix=fix)
+        return block(
+            f"{problem}, and the Swarm has no quorum without it", fix=fix, code="recovery-advised"
+        )
     if answering < needed:
         unreachable = _describe_unreachable(state, unreachable_managers)
         return block(
             f"{problem}; it can re-join the Swarm once {needed} of the other managers answer: "
             f"{unreachable}",
             fix=f"bring them back, or {fix}",
+            code="recovery-advised",
         )
     session = _join_lock_session(spec, state)
     if isinstance(session, Plan):
@@ -653,6 +661,7 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
         fix=f"if the other managers have a quorum: {REJOIN_COMMAND}; "
         f"otherwise, on your computer: {laptop_command(spec.cluster)}",
         effect="restarts-engine",
+        code="recovery-advised",
     )
 
 

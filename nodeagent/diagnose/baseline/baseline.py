@@ -524,7 +524,7 @@ def _evidence(suspect: Suspect, diff: BaselineDiff) -> list[str]:
     """
     change = suspect.change
     lines = list(dict.fromkeys((*suspect.lines, *change.get("lines", ()))))
-    summary = change["sentence"].partition(": ")[0] if lines else change["sentence"]
+    summary = change.get("summary", change["sentence"]) if lines else change["sentence"]
     evidence = [f"{_when_changed(change, diff)}: {summary}"]
     for line in lines[:MAX_SHOWN_LINES]:
         evidence.append(f"{'added' if line.startswith('+') else 'removed'} line `{line[1:]}`")

@@ -49,6 +49,7 @@ class _FileDetails(TypedDict, total=False):
     """What is known about a changed file. Bundles of release 0.7.0 lack these keys."""
 
     lines: list[str]  # `+new line` and `-old line`, without secrets
+    summary: str  # the sentence without those lines
     rewriter: str  # a key of REWRITERS
     package: str  # whose installation has made the change
     revert_to: float  # the time of a snapshot with the old version; absent if it is not restorable
@@ -140,6 +141,7 @@ def report_difference(
     }
     if subject == "file":
         change["lines"] = _changed_lines(difference)
+        change["summary"] = describe_change(difference, max_lines=0)
         change["rewriter"] = find_rewriter(name, (before, after))
         if snapshot_at and name.startswith(TREES) and is_restorable(before, after):
             change["revert_to"] = snapshot_at
@@ -190,7 +192,7 @@ _SUBJECT_TITLES = {
 }
 
 
-def describe_change(difference: ItemDifference) -> str:
+def describe_change(difference: ItemDifference, *, max_lines: int = MAX_LINES) -> str:
     """Return `mount /data is gone: it was /dev/sdb ext4 rw`, and the like."""
     subject, name, before, after = difference
     title = f"{_SUBJECT_TITLES.get(subject, subject)} {name}".strip()
@@ -198,7 +200,7 @@ def describe_change(difference: ItemDifference) -> str:
         before = before and Item(short_image(before.value))
         after = after and Item(short_image(after.value))
     if subject == "file":
-        description = _describe_file_change(difference)
+        description = _describe_file_change(difference, max_lines)
     elif before is None:
         description = f"is new: {after.value}" if after and after.value else "is new"
     elif after is None:
@@ -210,11 +212,11 @@ def describe_change(difference: ItemDifference) -> str:
     return shorten(f"{title} {description}", MAX_CHARACTERS)
 
 
-def _describe_file_change(difference: ItemDifference) -> str:
+def _describe_file_change(difference: ItemDifference, max_lines: int) -> str:
     _, _, before, after = difference
     if after is None:
         return "is gone"
-    lines = "; ".join(_changed_lines(difference)[:MAX_LINES])
+    lines = "; ".join(_changed_lines(difference)[:max_lines])
     mode, owner, content = f"{after.value} ".split(" ", 2)
     if before is None:
         content_summary = lines or (content if content.startswith("->") else "")

@@ -535,9 +535,8 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
     members = find_step(facts, "members")
     orphaned_workers = members.get("notice")
     if orphaned_workers and members.get("code") not in ("servers-missing", "node-kept"):
-        cause = orphaned_workers.partition("; ")[0]
         yield warning(
-            cause=cause,
+            cause=members.get("detail") or orphaned_workers,
             evidence=(orphaned_workers,),
             fix=(safe(NEW_TOKEN_COMMAND, place="each of those workers"),),
         )

@@ -127,6 +127,7 @@ class ExpectedServices(TypedDict, total=False):
 
     services: dict[str, str]  # names by id
     complaints: list[str]  # about settings that the agent does not follow
+    first_complaint: list[str]  # its effect and its reason; bundles of 0.7.0 lack it
     unchanged_s: float  # for how long no container has started or stopped
 
 
@@ -146,7 +147,7 @@ def _expected_services(context: Context) -> ExpectedServices:
     endpoints = probes.stat(f"{root}/network/files/local-kv.db")
     change_times = [endpoints.mtime_s] if endpoints else []
     services: dict[str, str] = {}
-    complaints: list[str] = []
+    complaints: list[tuple[str, str]] = []
     for path in probes.glob(f"{root}/containers/*/{CONFIG_FILE}"):
         text = context.read_text(path)
         file = probes.stat(path)
@@ -163,7 +164,8 @@ def _expected_services(context: Context) -> ExpectedServices:
             complaints += offer.warnings
     return {
         "services": services,
-        "complaints": complaints,
+        "complaints": [": ".join(each) for each in complaints],
+        "first_complaint": list(complaints[0]) if complaints else [],
         "unchanged_s": now - max(change_times, default=0.0),
     }
 
@@ -179,7 +181,7 @@ def _check_registrations(facts: Facts) -> Iterator[Finding]:
     local = facts.known(EXPECTED_SERVICES) or {}
     complaints = local.get("complaints")
     if complaints:  # otherwise the owner would search in vain for the service or its check
-        cause, _, reason = complaints[0].partition(": ")
+        cause, reason = local.get("first_complaint") or (complaints[0], "")
         yield warning(
             cause=cause,
             evidence=evidence_lines(reason, *complaints[1:]),

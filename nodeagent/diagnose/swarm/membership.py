@@ -375,7 +375,7 @@ def _not_active_finding(facts: Facts, state: str, error: str, evidence: tuple[st
 
 def _is_recovery_advised(facts: Facts) -> bool:
     """Whether the agent advises a recovery. It can tell lost managers from restarting ones."""
-    return "nodeagent recover" in facts[STATUS].get("sentence", "")
+    return facts[STATUS].get("code") == "recovery-advised"
 
 
 def _silent_managers(managers: Mapping[str, list[str]]) -> list[str]:

@@ -111,7 +111,7 @@ class StackSpecs:
             for risk in data_risks.find_risks([each.service], shared):
                 label = f"`labels: [{CONCURRENT_LABEL}=true]`"
                 hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
-                yield each.problem(risk.message.replace(f" of service {risk.service}", ""), hint)
+                yield each.problem(risk.describe_writers(), hint)
 
 
 def mounts_engine_socket(service: SwarmService) -> bool:

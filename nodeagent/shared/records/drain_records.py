@@ -117,17 +117,20 @@ class DrainStatus:
     state: str  # moving | done | stopped
     message: Annotated[str, json_records.Key("sentence")]
     local_data: tuple[LocalData, ...] = ()  # the services whose data has stopped the drain
+    waits_for: str = ""  # the message, worded to follow "waiting for"; 0.7.0 does not write it
 
     def dump(self) -> str:
         return json_records.dump(self)
 
     @classmethod
     def parse(cls, text: str) -> DrainStatus | None:
-        """Read what `dump` returned, with the message cut to one line; None for anything else."""
+        """Read what `dump` returned, with each text cut to one line; None for anything else."""
         status = json_records.parse(cls, text)
         if status is None:
             return None
-        return replace(status, message=one_line(status.message[:_MAX_MESSAGE_LENGTH]))
+        message = one_line(status.message[:_MAX_MESSAGE_LENGTH])
+        waits_for = one_line(status.waits_for[:_MAX_MESSAGE_LENGTH])
+        return replace(status, message=message, waits_for=waits_for)
 
 
 @frozen_dataclass

@@ -61,9 +61,7 @@ def update_list_text(updates: UpdateList, columns: int) -> str:
     if updates.held:
         lines += wrap_paragraph(f"held back on {updates.node}: {', '.join(updates.held)}", columns)
     if updates.check_error:
-        cause = updates.check_error.removeprefix("could not look for updates: ")
-        message = f"{updates.node} could not check for updates: {cause}"
-        lines += wrap_paragraph(message, columns)
+        lines += wrap_paragraph(f"{updates.node}: {updates.check_error}", columns)
     lines += wrap_paragraph(updates.next_action.message, columns)
     if updates.next_action.command:  # on a line of its own, so that it can be copied
         lines.append(f"  {updates.next_action.command}")

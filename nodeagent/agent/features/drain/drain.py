@@ -545,8 +545,8 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
     if cordon is None:
         if drain.request and drain.waits_for_use:
             force = shell_command("sudo", "nodeagent", "drain", "--force", node.name)
-            message = f"waiting for {node.name}, because {drain.use}; if that is stuck: {force}"
-            return DrainStatus(drain.request.id, "moving", message)
+            awaited_use = f"{node.name}, because {drain.use}; if that is stuck: {force}"
+            return _waiting(drain.request.id, awaited_use)
         objection = drain.objection
         if drain.request is None or objection is None:
             return None
@@ -557,21 +557,24 @@ def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatu
         return DrainStatus(cordon.id, "stopped" if is_over else "moving", cordon.problem)
     if awaited := drain.awaited_services or awaited:
         names = join_first([workload.name for workload in awaited], _MAX_NAMES)
-        return DrainStatus(cordon.id, "moving", f"waiting for the new tasks of {names}")
+        return _waiting(cordon.id, f"the new tasks of {names}")
     if drain.waits_for_job:
         force = shell_command("sudo", "nodeagent", "drain", "--force", node.name)
-        message = f"waiting for {node.name}, because {drain.job}; to interrupt it: {force}"
-        return DrainStatus(cordon.id, "moving", message)
+        return _waiting(cordon.id, f"{node.name}, because {drain.job}; to interrupt it: {force}")
     stopping = [each.name for each in drain.workloads if _has_task_stopping_on(each, node)]
     if stopping and node.state == swarm_nodes.READY:
         names = join_first(stopping, _MAX_NAMES)
-        return DrainStatus(cordon.id, "moving", f"waiting for the old tasks of {names} to end")
+        return _waiting(cordon.id, f"the old tasks of {names} to end")
     messages = [
         f"{node.name} {'is drained' if cordon.availability == 'drain' else 'keeps its tasks'}"
     ]
     for name, reason in list(cordon.unmovable.items())[:_MAX_NAMES]:
         messages.append(f"{name} was not moved first: {reason}")
     return DrainStatus(cordon.id, "done", "; ".join(messages))
+
+
+def _waiting(request_id: str, awaited: str) -> DrainStatus:
+    return DrainStatus(request_id, "moving", f"waiting for {awaited}", waits_for=awaited)
 
 
 def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:

@@ -111,7 +111,7 @@ class ContainerServices:
     """The services of one container."""
 
     services: tuple[PublishedService, ...]
-    warnings: tuple[str, ...]  # a message for each setting that is ignored
+    warnings: tuple[tuple[str, str], ...]  # for each setting that is ignored: the effect, and why
 
 
 @functools.lru_cache(maxsize=4096)  # an event of one container causes all to be evaluated
@@ -133,24 +133,23 @@ def derive_services(
             continue
         subject = f"port {port.container_port} of {container.name} is"
         if not NAME.fullmatch(name):
-            warnings.append(
-                f"{subject} not in Consul: its name must consist of at most {MAX_NAME_LENGTH} "
-                f"letters, digits and hyphens; set it with SERVICE_{port.container_port}_NAME"
+            reason = (
+                f"its name must consist of at most {MAX_NAME_LENGTH} letters, digits and hyphens; "
+                f"set it with SERVICE_{port.container_port}_NAME"
             )
+            warnings.append((f"{subject} not in Consul", reason))
             continue
         endpoint = f"{port.address or node_address}:{port.port}"
         check: JsonObject = {}
         try:
             check = _check_from_settings(settings, endpoint)
         except ValueError as error:
-            warnings.append(f"{subject} in Consul without the check that it asks for: {error}")
+            warnings.append((f"{subject} in Consul without the check that it asks for", str(error)))
         tags = _requested_tags(settings)
         valid_tags = [tag for tag in tags if _is_valid_tag(tag)][:MAX_TAGS]
         if valid_tags != tags:
-            warnings.append(
-                f"{subject} in Consul without some of its tags: the limit is {MAX_TAGS} tags of "
-                f"{MAX_VALUE_BYTES} printable bytes each"
-            )
+            reason = f"the limit is {MAX_TAGS} tags of {MAX_VALUE_BYTES} printable bytes each"
+            warnings.append((f"{subject} in Consul without some of its tags", reason))
         services.append(
             _build_service(container, port, name, valid_tags, endpoint, check, token_digest)
         )

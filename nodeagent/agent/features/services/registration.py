@@ -119,7 +119,7 @@ class Registrar:
             for container in (*self._running, *view.ingress):
                 published = derive_services(container, view.address, view.token_digest)
                 wanted |= {service.id: service for service in published.services}
-                warnings.update(published.warnings)
+                warnings.update(map(": ".join, published.warnings))
         for warning in sorted(warnings - self._warnings):
             log.warning("%s", warning)
         self._warnings = warnings

@@ -139,6 +139,7 @@ ISSUE = "issue a certificate for server-d1.server.lab.consul"
 FORGOTTEN = {
     **step("members", "done"),
     "notice": "Consul has lost its data, or these workers' tokens: worker-d1; restore its snapshot",
+    "detail": "Consul has lost its data, or these workers' tokens: worker-d1",
 }
 
 ON_THIS_NODE = (

@@ -141,7 +141,7 @@ def test_a_check_that_the_owner_asked_for_is_the_only_one(
 
 
 def warnings(container: RunningContainer) -> str:
-    return "\n".join(derive_services(container, "10.10.0.21").warnings)
+    return "\n".join(map(": ".join, derive_services(container, "10.10.0.21").warnings))
 
 
 @pytest.mark.parametrize(
