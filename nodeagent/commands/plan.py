@@ -10,7 +10,7 @@ import argparse
 import contextlib
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -79,7 +79,7 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
 
 
 def plan_text(
-    rows: Iterable[JsonObject],
+    rows: Sequence[JsonObject],
     columns: int,
     paused: str = "",
     *,
