@@ -119,7 +119,10 @@ class StatusFile:
             "code": worst.code if worst else "",
             "paused": cycle.paused,
             "diagnosis": diagnosis,
+            "notices": cycle.notices,
         }
+        if worst is not None:
+            del self._node_state["notices"]
         self.write()
 
     def _update_transient_steps(self, cycle: Cycle) -> None:
@@ -286,11 +289,10 @@ def catalogue_status_line(cycle: Cycle) -> str:
     worst = cycle.worst_result
     if worst is None:
         return redact(cycle.message)
-    pause = f"{redact(cycle.paused)}; " if cycle.paused else ""
     detail = "nodeagent status on that node says more"
     if worst.state == "waiting":
         detail = redact(worst.public_wait) or "what nodeagent status on that node shows"
-    return pause + describe_step(worst.name, worst.state, detail)
+    return describe_step(worst.name, worst.state, detail, paused=redact(cycle.paused))
 
 
 # -- Prometheus metrics

@@ -40,7 +40,7 @@ from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_mar
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.shared.reports.node_status import describe_step
+from nodeagent.shared.reports.node_status import describe_done, describe_step
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class StepResult:
     changes: int = 0  # made in this cycle
     is_pending: bool = False  # done, but to be run again soon
     notice: str = ""  # done, and shown in the status line of the whole node
-    detail: str = ""  # done: the end of the message that `code` stands for
+    detail: str = ""  # done: see `Plan.detail`
     code: ReasonCode = ""
     subject: str = ""  # due: the file or the unit's file that the first change concerns
     is_in_status_line: bool = False  # done: the status line of the node includes the message
@@ -162,20 +162,22 @@ class Cycle:
         return self._describe(with_error=False)
 
     def _describe(self, *, with_error: bool) -> str:
-        pause = f"{self.paused}; " if self.paused else ""
         worst = self.worst_result
         if worst is not None:
             if worst.state == "failing" and not with_error:
-                return f"{pause}failing at {worst.name}"
-            fix = f"; {worst.fix}" if worst.fix else ""
-            return f"{pause}{describe_step(worst.name, worst.state, worst.message)}{fix}"
-        state = "nothing is due" if self.paused else "ready"
+                return "; ".join(filter(None, (self.paused, f"failing at {worst.name}")))
+            return describe_step(
+                worst.name, worst.state, worst.message, fix=worst.fix, paused=self.paused
+            )
         last_first = reversed(self.results)  # a later step says more about the node
         summaries = [result.message for result in last_first if result.is_in_status_line]
         if not summaries:
-            return f"{pause}{state}"
-        notices = [result.notice for result in self.results if result.notice]
-        return f"{pause}{state}: {'; '.join(summaries + notices)}"
+            return describe_done(self.paused)
+        return f"{describe_done(self.paused)}: {'; '.join(summaries + self.notices)}"
+
+    @property
+    def notices(self) -> list[str]:
+        return [result.notice for result in self.results if result.notice]
 
     @property
     def worst_result(self) -> StepResult | None:

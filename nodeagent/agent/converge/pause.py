@@ -19,6 +19,7 @@ from nodeagent.core.errors import HostError, RefusedError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.reports.node_status import PAUSED
 
 ROUND_TIMEOUT_S = 120.0  # for a running round to end; most take less than a second
 
@@ -35,7 +36,7 @@ class Pause:
         since = time.gmtime(self.since)
         date = time.strftime("%Y-%m-%d %H:%M:%S UTC", since)
         reason = f" ({self.reason})" if self.reason else ""
-        return f"paused since {date} by {self.by}{reason}"
+        return f"{PAUSED} since {date} by {self.by}{reason}"
 
     def dump(self) -> str:
         """Return the content of the pause file."""

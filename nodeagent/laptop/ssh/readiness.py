@@ -21,6 +21,7 @@ from nodeagent.laptop.ssh.parallel import (
 )
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.shared.reports.node_status import describe_step
 
 PROGRESS_INTERVAL_S = 5.0  # the minimum between two reports about a node that is not ready
 STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
@@ -29,6 +30,7 @@ STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
 @frozen_dataclass
 class _StepStatus:
     state: str = ""
+    message: Annotated[str, json_records.Key("sentence")] = ""
     fix: str = ""
 
 
@@ -39,6 +41,7 @@ class NodeStatus:
     state: str = ""  # ready, waiting, blocked and so on; "": unknown
     message: Annotated[str, json_records.Key("sentence")] = ""
     is_running: bool = False  # whether the agent runs
+    paused: str = ""
     step: str = ""  # the step that the message is about
     steps: Mapping[str, _StepStatus] = field(default_factory=dict)
 
@@ -49,10 +52,11 @@ class NodeStatus:
 
     @property
     def message_without_fix(self) -> str:
-        message = self.message
-        for step in self.steps.values():
-            message = message.removesuffix(f"; {step.fix}")
-        return message
+        step = self.steps.get(self.step)
+        if step is None or not step.fix:
+            return self.message
+        message = describe_step(self.step, step.state, step.message, paused=self.paused)
+        return one_line(message[:MAX_MESSAGE_LENGTH])
 
     @classmethod
     def parse(cls, text: str) -> NodeStatus:

@@ -24,6 +24,7 @@ START = (
     "if it is installed, run sudo systemctl start nodeagent; otherwise run sudo nodeagent install "
     "--spec FILE --secrets FILE"
 )
+PAUSED = "paused"  # begins a paused node's status line, from which other nodes read its state
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Step = Mapping[str, Any]  # one of its `steps`
 MAIN_STEPS = ("consul", "engine", "quorum", "swarm")  # shown on a healthy node
@@ -70,15 +71,22 @@ def _is_alive(files: Files, pid: int) -> bool:
         return has_process
 
 
-def describe_step(name: str, state: str, message: str) -> str:
-    """Return the status of a node whose step is not done. It begins with the step's state."""
-    if state == "waiting":
-        return f"waiting at {name} for {message}"
-    return f"{state} at {name}: {message}"
+def describe_step(name: str, state: str, message: str, *, fix: str = "", paused: str = "") -> str:
+    """Return the status line of a node whose step is not done.
+
+    It begins with the node's pause, or else with the step's state.
+    """
+    detail = f" for {message}" if state == "waiting" else f": {message}"
+    return "; ".join(filter(None, (paused, f"{state} at {name}{detail}", fix)))
+
+
+def describe_done(paused: str) -> str:
+    """Return how the status line begins when all steps are done."""
+    return f"{paused}; nothing is due" if paused else "ready"
 
 
 def notices_in(ready_message: str) -> str:
-    """Return the notices in a ready node's message.
+    """Return the notices in the status line that Consul stores for a ready node.
 
     In all releases they follow its first two parts, which describe its place in the Swarm and in
     Consul: "ready: worker in Swarm 1x2y; 3 of 3 servers, leader 10.0.0.1; its updates are
@@ -100,7 +108,7 @@ def status_text(
     """
     if status is None:
         return "\n".join(wrap_paragraph(f"{NEVER_RAN}; {START}", columns)) + "\n"
-    message, notices = _headline_and_notices(status)
+    message = _headline(status)
     if not status["is_running"]:
         message = f"nodeagent is not running; its last status was: {message}"
     lines = wrap_paragraph(f"{status['node']}: {message}", columns)
@@ -110,8 +118,8 @@ def status_text(
     for step, head in zip(shown.values(), heads, strict=True):
         time = _time_of(step) if with_all_steps else ""
         lines += _step_lines(head, step, time, columns, fix_columns or columns)
-    if notices:
-        lines += wrap_paragraph(f"note: {notices}", columns)
+    if status.get("notices"):
+        lines += wrap_paragraph(f"note: {'; '.join(status['notices'])}", columns)
     if not with_all_steps:
         done_count = sum(step["state"] == "done" for step in steps.values())
         lines.append(f"{done_count} of {len(steps)} steps are done; --steps lists them")
@@ -126,23 +134,22 @@ def status_text(
     return "\n".join(lines) + "\n"
 
 
-def _headline_and_notices(status: Status) -> tuple[str, str]:
-    """Return the node's message without the details that its steps' rows show, and its notices.
+def _headline(status: Status) -> str:
+    """Return the node's state without the details that its steps' rows and its notices show.
 
-    "blocked at engine: …" becomes "blocked at engine", and "ready: …" becomes "ready".
+    If they may not show all of the node's message, that is returned whole: a step may have made
+    progress since it was written, and 0.7.0 has its notices only there.
     """
-    paused = status.get("paused")
-    message = str(status["sentence"]).removeprefix(f"{paused}; ")
-    notices = ""
-    name = status.get("step")
+    message, name = str(status["sentence"]), status.get("step", "")
+    paused = PAUSED if status.get("paused") else ""
+    if "notices" in status:
+        return describe_done(paused)
     step = status["steps"].get(name)
-    if not name:
-        notices = notices_in(message)
-        message = message.partition(": ")[0]
-    # The step may have made progress since the node's message was written.
-    elif step and message.startswith(step["state"]) and step["sentence"] in message:
-        message = f"{step['state']} at {name}"
-    return f"paused; {message}" if paused else message, notices
+    if step and message == describe_step(
+        name, step["state"], step["sentence"], fix=step["fix"], paused=status.get("paused", "")
+    ):
+        return "; ".join(filter(None, (paused, f"{step['state']} at {name}")))
+    return message
 
 
 def _steps_that_matter(status: Status) -> dict[str, Step]:
