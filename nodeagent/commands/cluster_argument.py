@@ -24,7 +24,7 @@ CLUSTER_FILES = (paths.MACHINES_NAME, "cluster.yaml", "secrets.json")
 # log in early, because loading the real parser takes as long as starting Python on a node.
 _TABLE_ROW = re.compile(r"(?m)^\w\S* +(\w[\w.@:\[\]-]*) +\S+ +(server|worker)$")
 #: A `first_read` for the commands that ask which nodes there are.
-READ_CLUSTER_STATUS = (paths.RUN_NODEAGENT, "status", "--cluster", "--json")
+READ_CLUSTER_STATUS = ("status", "--cluster", "--json")
 
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
@@ -47,11 +47,13 @@ def open_cluster(
 
     The login to its first server begins at once, so call this before importing other modules.
     If the command `needs_all` machines, the first ones are logged in to as well. With
-    `may_ask_nodes`, Python starts on those to which a connection is still open. For `first_read`,
-    see `SshClient.prepare`.
+    `may_ask_nodes`, Python starts on those to which a connection is still open. `first_read` is a
+    command of nodeagent for `SshClient.prepare`.
     """
     from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.ssh.calls import Call
     from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS, SshClient
+    from nodeagent.machine.ssh.remote_programs import run_nodeagent
 
     if not path.is_dir():
         raise UsageError(f"there is no directory {path}: specify the one that bootstrap created")
@@ -59,7 +61,8 @@ def open_cluster(
     rows = _TABLE_ROW.findall(LocalFiles().read(path / paths.MACHINES_NAME) or "")
     first_server = next((login for login, role in rows if role == "server"), None)
     if first_server:
-        client.prepare(first_server, *first_read)  # most commands ask it first
+        call = Call.of(run_nodeagent, tuple(first_read)) if first_read else None
+        client.prepare(first_server, call)  # most commands ask it first
     for login, _ in rows[:MAX_EARLY_LOGINS] if needs_all or may_ask_nodes else ():
         if login != first_server:
             client.prepare(login, may_log_in=needs_all)

@@ -11,6 +11,7 @@ The types for the JSON of other programs' APIs are declared with `JsonView`.
 
 from __future__ import annotations
 
+import binascii
 import dataclasses
 import functools
 import json
@@ -62,7 +63,7 @@ def from_json(record_type: type[Record], data: object) -> Record:
     values = {}
     for field in _fields(cast(type, record_type)):
         if field.key in data:
-            values[field.name] = _convert(field.annotation, data[field.key], field.key)
+            values[field.name] = convert(field.annotation, data[field.key], field.key)
         elif field.is_required:
             raise ValueError(f"{field.key} is missing")
     return record_type(**values)
@@ -75,6 +76,8 @@ def dump(record: object) -> str:
 
 def to_json(value: object) -> Any:
     """Return a record, or a value in one, as the dictionaries and lists that `json` takes."""
+    if value is None or type(value) in (str, int, bool):  # most values, so it comes first
+        return value
     if dataclasses.is_dataclass(value):
         fields = _fields(cast(type, type(value)))
         return {field.key: to_json(getattr(value, field.name)) for field in fields}
@@ -82,6 +85,8 @@ def to_json(value: object) -> Any:
         return {key: to_json(item) for key, item in value.items()}
     if isinstance(value, (tuple, list)):
         return [to_json(item) for item in value]
+    if isinstance(value, bytes):
+        return binascii.b2a_base64(value, newline=False).decode()
     return value
 
 
@@ -98,14 +103,16 @@ def _fields(record_type: Any) -> tuple[_Field, ...]:
     return tuple(fields)
 
 
-def _convert(annotation: Any, value: Any, key: str) -> Any:
+def convert(annotation: Any, value: Any, key: str) -> Any:
     """Return a JSON value as the annotated type; `key` names it in the ValueError."""
     if annotation is Any:
         return value
-    if annotation in (str, int, bool):
+    if annotation in (str, int, bool, types.NoneType):
         return _expect(annotation, value, key)
     if annotation is float:
         return float(value) if type(value) is int else _expect(float, value, key)
+    if annotation is bytes:
+        return binascii.a2b_base64(_expect(str, value, key))
     if typing.get_origin(annotation) is None:
         return from_json(annotation, value)
     return _convert_generic(annotation, value, key)
@@ -116,20 +123,20 @@ def _convert_generic(annotation: Any, value: Any, key: str) -> Any:
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin is Annotated:
-        converted = _convert(arguments[0], value, key)
+        converted = convert(arguments[0], value, key)
         return json_text.valid_seconds(converted) if "seconds" in arguments else converted
     if origin is Literal:
         if value not in arguments:
             raise ValueError(f"{key} has an unknown value")
         return value
     if origin in (typing.Union, types.UnionType):  # only `X | None`
-        return None if value is None else _convert(arguments[0], value, key)
+        return None if value is None else convert(arguments[0], value, key)
     if origin in (tuple, list, Sequence):  # only of items of one type
-        converted = [_convert(arguments[0], item, key) for item in _expect(list, value, key)]
+        converted = [convert(arguments[0], item, key) for item in _expect(list, value, key)]
         return tuple(converted) if origin is tuple else converted
     if origin in (dict, Mapping):
         items = _expect(dict, value, key).items()
-        return {name: _convert(arguments[1], item, key) for name, item in items}
+        return {name: convert(arguments[1], item, key) for name, item in items}
     raise TypeError(f"a record cannot have a field of type {annotation}")
 
 

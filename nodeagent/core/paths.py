@@ -243,6 +243,7 @@ METADATA = RUN / "metadata.json"  # what the provider's metadata service answere
 STATUS = RUN / "status.json"  # for `nodeagent status`
 STEPS_SOCKET = RUN / "steps.sock"  # where the agent reports the state of its steps
 PLAN_SOCKET = RUN / "plan.sock"  # where it reports what they would change
+CALLED_MODULES = RUN / "modules"  # compiled, of the functions that were called over SSH
 LOCK = RUN / "lock"  # locked during a round
 AGENT_LOCK = RUN / "alive"  # locked by the agent as long as it runs
 SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated

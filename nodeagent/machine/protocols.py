@@ -30,7 +30,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from threading import Event
-from typing import IO, Protocol
+from typing import IO, TYPE_CHECKING, Protocol
 
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -54,7 +54,10 @@ from nodeagent.machine.model import (
     Unit,
 )
 from nodeagent.machine.pki.certificate import Certificate
-from nodeagent.machine.ssh.login import RemoteResult
+
+if TYPE_CHECKING:  # the agent does not load these
+    from nodeagent.machine.ssh.calls import Call
+    from nodeagent.machine.ssh.login import RemoteResult
 
 
 class Files(Protocol):
@@ -448,8 +451,42 @@ class RemoteSession(Protocol):
         """Close its standard input, and wait briefly for it to exit."""
 
 
+class RemotePipe(Protocol):
+    """The input and output of a function that runs on another machine.
+
+    It reads end-of-file when the pipe is closed, or when this process ends, however it ends.
+    """
+
+    def read(self, timeout_s: float | None) -> bytes:
+        """Return the next output; b"" at its end. Raises HostError if none arrives in time."""
+
+    def write(self, data: bytes) -> None:
+        """Send input, from any thread. If the function has ended, only `read` tells."""
+
+    def end_input(self) -> None: ...
+
+    def show_errors(self, stream: IO[str]) -> None:
+        """Make `read` pass on the error output, instead of keeping its end for `wait`."""
+
+    def wait(self) -> RemoteResult:
+        """After the end of the output, return the result; raises LoginError if SSH has failed."""
+
+    def close(self) -> None:
+        """End the input, wait briefly for the function to exit, and end the session."""
+
+
 class RemoteShell(Protocol):
     """Runs commands on other machines, each given as [USER@]HOST[:PORT]."""
+
+    def run_call(self, machine: str, call: Call, *, timeout_s: float) -> RemoteResult:
+        """Run a function as root, for `RemoteNode`; return its answer as JSON, or its failure.
+
+        Raises LoginError when no session can be opened, and HostError when the time is over or the
+        machine's host key differs from the known one.
+        """
+
+    def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> RemotePipe:
+        """Like `run_call`, but return as soon as the function has started."""
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float

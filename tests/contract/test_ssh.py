@@ -6,6 +6,7 @@ Its answers are those of a machine that is not the owner's, wherever that matter
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import signal
@@ -14,19 +15,23 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.machine.ssh import client as ssh_client
-from nodeagent.machine.ssh import connections
+from nodeagent.machine.ssh import connections, remote_node
+from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.client import HostKeyMismatch, SshClient
-from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_node import CallFailed, OldPython, RemoteNode
+from nodeagent.machine.ssh.remote_programs import become
 from tests import programs
+from tests.contract import called
 from tests.contract.surroundings import own_network
 from tests.lab.rig.host import run, wait_until
 
@@ -286,24 +291,23 @@ def test_ctrl_c_ends_no_session_of_another_command(
     ):
         assert first.stdout is not None
         assert first.stdout.readline() == b"in\n"
-        echo = "while read line; do echo alive; done"
-        second = SshClient(owner.cluster_hosts).open_session("web", echo)
-        assert second.ask(timeout_s=30) == "alive"
+        node = RemoteNode(SshClient(owner.cluster_hosts), "web", "web", 30)
+        second = node.stream(called.answer_questions)
+        pid = second.ask(timeout_s=30)
         os.killpg(first.pid, signal.SIGINT)
         first.wait(30)
-        assert second.ask(timeout_s=30) == "alive"
+        assert second.ask(timeout_s=30) == pid
         second.close()
 
 
 def test_a_first_read_is_started_early_and_runs_once(owner: Owner, known_key: Path) -> None:
     count = owner.home / "count"
-    script = f"echo >>{count}; wc -l <{count}"
     with owner.machine(known_key):
         next_command(owner)
-        client = SshClient(owner.cluster_hosts)
-        client.prepare(HERE, script)
-        wait_until(count.exists, 30, "the script to start")
-        assert [client.run(HERE, script, timeout_s=30) for _ in range(2)] == ["1\n", "2\n"]
+        node = RemoteNode(SshClient(owner.cluster_hosts), HERE, "here", 30)
+        node.shell.prepare(HERE, Call.of(called.count, str(count)))
+        wait_until(count.exists, 30, "the call to start")
+        assert [node.call(called.count, str(count)) for _ in range(2)] == [1, 2]
 
 
 def test_a_machine_that_may_not_be_needed_is_prepared_only_on_an_open_connection(
@@ -331,36 +335,81 @@ def test_a_directory_that_others_can_enter_gets_no_socket(owner: Owner) -> None:
         next_command(owner)
 
 
-# -- Python scripts
+# -- Calls and streams
 
 
-def run_python(client: SshClient, source: str, *arguments: str) -> RemoteResult:
-    return client.call(HERE, 'python3 - "$@"', *arguments, stdin=source.encode(), timeout_s=30)
-
-
-def test_scripts_share_a_session_and_nothing_else(owner: Owner, client: SshClient) -> None:
-    parent = "import os; print(os.getppid(), os.getenv('SET')); os.environ['SET'] = 'yes'"
+@pytest.fixture
+def node(owner, client, monkeypatch):
+    monkeypatch.setattr(paths, "CALLED_MODULES", owner.home / "modules")
     with owner.machine(new_key(owner.home, "host")):
-        first = run_python(client, parent)
-        assert first.output.endswith(" None\n")
-        echo = "import sys; print(sys.argv[1:], repr(sys.stdin.read()), end=''); sys.exit('é')"
-        assert run_python(client, echo, *WORDS) == (1, f"{list(WORDS)} ''", "é\n")
-        assert run_python(client, "1 / 0").last_line == "ZeroDivisionError: division by zero"
-        assert run_python(client, "import os; os.kill(os.getpid(), 9)").exit_code == 137
-        long = run_python(client, f"print('{'x' * 10**6}' * 5)")
-        assert long.output == "x" * 5 * 10**6 + "\n"
-        assert run_python(client, parent) == first
+        yield RemoteNode(client, HERE, "here", 30)
 
 
-def test_a_script_runs_once_when_its_session_ends(owner: Owner, client: SshClient) -> None:
-    count = owner.home / "count"
-    counted = f"import os; print(os.getppid()); open('{count}', 'a').write('x')"
-    with owner.machine(new_key(owner.home, "host")):
-        os.kill(int(run_python(client, counted).output), signal.SIGKILL)
-        assert run_python(client, counted).exit_code == 0
-        with pytest.raises(LoginError):
-            run_python(client, f"{counted}; os.kill(os.getppid(), 9)")
-        assert count.read_text() == "xxx"
+def test_calls_share_a_session_and_nothing_else(node):
+    session, variable = node.call(called.session_and_variable)
+    words = called.Words(tuple(WORDS), bytes(range(256)) * 4000)
+    assert node.call(called.repeat, words, times=5) == [words] * 5
+    with pytest.raises(CallFailed, match=r"could not inspect here: \[Errno 2\] No such file"):
+        node.call(called.count, "/no/such/file")
+    with pytest.raises(CallFailed, match="ZeroDivisionError"):
+        node.call(called.divide, 0)
+    with pytest.raises(CallFailed, match=r"unclear answer: 0\.5"):
+        node.call(called.divide, 2)
+    assert node.call(called.session_and_variable) == [session, variable]
+    assert variable == 0
+
+
+def test_a_call_runs_once_when_its_session_ends(owner, node):
+    os.kill(node.call(called.session_and_variable)[0], signal.SIGKILL)
+    assert node.call(called.count, f"{owner.home}/count") == 1
+    with pytest.raises(LoginError):
+        node.call(called.count, f"{owner.home}/count", ends_session=True)
+    assert (owner.home / "count").read_text() == "xx"
+
+
+def test_a_module_is_sent_only_if_the_machine_has_no_copy(owner, node):
+    def stored_after_a_command():
+        replace(node, shell=SshClient(owner.cluster_hosts)).call(called.session_and_variable)
+        return {file: file.stat().st_ino for file in paths.CALLED_MODULES.iterdir()}
+
+    first = stored_after_a_command()
+    assert stored_after_a_command() == first
+    damaged = min(first)
+    damaged.write_bytes(damaged.read_bytes()[:9])
+    assert dict(stored_after_a_command().items() - first.items()).keys() == {damaged}
+
+
+def test_a_stream_answers_until_it_is_closed_or_fails(node):
+    stream = node.stream(called.answer_questions)
+    pid = stream.ask(timeout_s=30)
+    assert stream.ask(timeout_s=30) == pid
+    stream.close()
+    assert not psutil.pid_exists(pid)
+    received = []
+    with pytest.raises(CallFailed, match="no more"):
+        received.extend(node.stream(called.numbers, 50_000))
+    assert received == list(range(50_000))
+
+
+def test_a_pipe_carries_bytes_errors_and_the_exit_code(node, capsys):
+    data, output = bytes(range(256)) * 8000, io.BytesIO()
+    pipe = node.pipe(become, ["sh", "-c", "cat; printf 'a\nb' >&2; exit 3"])
+    assert remote_node.copy(pipe, output, io.BytesIO(data)) == 3
+    assert (output.getvalue(), capsys.readouterr().err) == (data, "a\nb")
+
+
+def test_an_old_python_is_named(owner, client):
+    """A stand-in reports the version; test_calls.py checks that the syntax is that of 3.6."""
+    python = owner.home / "bin/python3"
+    old = "import sys; sys.version_info = (3, 8)"
+    python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{old}\n$2" "$3"\n')
+    python.chmod(0o755)
+    command = f'ForceCommand PATH={python.parent}:/bin; eval "$SSH_ORIGINAL_COMMAND"'
+    with (
+        owner.machine(new_key(owner.home, "host"), command),
+        pytest.raises(OldPython, match=r"^here has Python 3.8, and nodeagent needs 3.10"),
+    ):
+        RemoteNode(client, HERE, "here", 30).call(called.session_and_variable)
 
 
 # -- who answers there

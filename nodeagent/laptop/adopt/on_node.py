@@ -1,6 +1,6 @@
 """Collects the facts that `adopt` needs about a machine in a running Swarm.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import os
@@ -9,9 +9,8 @@ import sys
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.docker.engine_requests import ask_engine_or_none, has_autolock
 from nodeagent.machine.ssh.remote_programs import (
-    ask_engine_or_none,
-    has_autolock,
     has_ufw,
     list_interfaces,
     listening_ports,

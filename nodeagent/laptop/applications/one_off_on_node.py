@@ -1,6 +1,6 @@
 """Reads what `exec --new` needs from the node that may run the command.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import os
@@ -8,7 +8,8 @@ import re
 import shutil
 from typing import Any
 
-from nodeagent.machine.ssh.remote_programs import ask_engine_or_none, output_of
+from nodeagent.machine.docker.engine_requests import ask_engine_or_none
+from nodeagent.machine.ssh.remote_programs import output_of
 
 _LOADER = re.compile(r"^\s*(/\S+) \(", re.MULTILINE)  # in the output of ldd(1)
 _LIBRARY = re.compile(r"^\s*(\S+) => (/\S+) \(", re.MULTILINE)

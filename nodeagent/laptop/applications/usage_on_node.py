@@ -12,7 +12,8 @@ import re
 from typing import Any
 
 from nodeagent.machine.clock import SystemClock
-from nodeagent.machine.ssh.remote_programs import ask_running_engine, in_threads, read_text
+from nodeagent.machine.docker.engine_requests import ask_running_engine
+from nodeagent.machine.ssh.remote_programs import in_threads, read_text
 
 CGROUPS = "/sys/fs/cgroup"
 SAMPLE_S = 0.5  # a whole number of the 100 ms periods in which the kernel applies a CPU limit

@@ -1,6 +1,6 @@
 """Collects the facts that `bootstrap` and `add` need, and starts a machine's containers again.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import glob
@@ -12,13 +12,15 @@ import sys
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh.remote_programs import (
+from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
     ask_running_engine,
+    is_engine_running,
+)
+from nodeagent.machine.ssh.remote_programs import (
     file_size,
     has_ufw,
-    is_engine_running,
     list_interfaces,
     listening_ports,
     output_of,

@@ -1,6 +1,6 @@
 """Reads what `deploy` needs from a manager, and sends its changes to that manager's Engine.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import base64
@@ -14,14 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh.remote_programs import (
-    EngineRefusal,
-    ask_engine,
-    ask_engine_or_none,
-    in_threads,
-    output_of,
-    read_text,
-)
+from nodeagent.machine.docker.engine_requests import EngineRefusal, ask_engine, ask_engine_or_none
+from nodeagent.machine.ssh.remote_programs import in_threads, output_of, read_text
 
 DIGEST_LABEL = "nodeagent.digest"  # of a secret that is not named after its content
 RELEASE_LABEL = "nodeagent.release"  # as in shared/records/release_records.py

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from nodeagent.core import json_text
-from nodeagent.machine.ssh import remote_programs
+from nodeagent.laptop.ssh.identity_on_node import fingerprints_of
 
 Fingerprints = frozenset[str]  # each is `key SHA256:HEX` or `ca SHA256:HEX`
 HEADER = """\
@@ -26,7 +26,7 @@ def fingerprints_of_secrets(text: str) -> Fingerprints:
         secrets = json_text.parse(text.removeprefix("\ufeff"))
     except ValueError:
         return frozenset()
-    return frozenset(remote_programs.fingerprints_of(secrets))
+    return frozenset(fingerprints_of(secrets))
 
 
 def has_key_fingerprint(fingerprints: Fingerprints) -> bool:

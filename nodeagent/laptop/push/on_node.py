@@ -1,6 +1,6 @@
 """Reads a node's state for `push`, `remove` and `uninstall`, and sends their Consul requests.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import glob
@@ -12,16 +12,13 @@ import sys
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh.remote_programs import (
+from nodeagent.machine.docker.engine_requests import (
     ask_engine,
     ask_engine_or_none,
     ask_running_engine,
-    file_size,
     has_autolock,
-    output_of,
-    read_text,
-    start_program,
 )
+from nodeagent.machine.ssh.remote_programs import file_size, output_of, read_text, start_program
 
 _AGENT_VERSION = re.compile(r'"agent_version": "([^"]+)"')
 

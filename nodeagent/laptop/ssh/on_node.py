@@ -1,6 +1,6 @@
 """Lists the Swarm on a manager.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import json
@@ -11,14 +11,13 @@ import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
-from nodeagent.machine.ssh.remote_programs import (
+from nodeagent.machine.docker.engine_requests import (
     ask_engine,
     ask_running_engine,
     is_engine_running,
-    read_text,
-    start_program,
 )
+from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
+from nodeagent.machine.ssh.remote_programs import read_text, start_program
 
 _PING_TIMEOUT_S = 5
 _STACK_LABEL = "com.docker.stack.namespace"

@@ -13,10 +13,8 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import field
 from typing import IO
 
-from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import (
     HostError,
@@ -31,27 +29,21 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import Fingerprints, has_key_fingerprint
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.parallel import shared_property
+from nodeagent.laptop.ssh import identity_on_node
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, shared_property
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.protocols import RemoteSession, RemoteShell
-from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.protocols import RemotePipe, RemoteSession, RemoteShell
+from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import Login, RemoteResult
-from nodeagent.machine.ssh.remote_script import script_for
+from nodeagent.machine.ssh.remote_node import RemoteNode
 
 TIMEOUT_S = 20.0  # ssh connects within 10 s
-IDENTITY_SCRIPT = script_for(remote_programs.identity)
 
 
 @frozen_dataclass
-class MachineIdentity:
-    """What a machine reports about itself. A file's text is "" if the file does not exist."""
-
-    hostname: str
-    addresses: tuple[str, ...] = ()
-    spec: str = field(default="", repr=False)
-    identity_json: str = ""  # the agent's record of the cluster and the name that it joined with
-    fingerprints: tuple[str, ...] = ()
+class MachineIdentity(identity_on_node.Identity):
+    """A machine's report about itself, and what follows from it."""
 
     @property
     def is_node(self) -> bool:
@@ -109,6 +101,20 @@ class CheckedShell:
         self._learning = threading.Lock()
         self._asking_servers = threading.Lock()
         self._has_asked_servers = False
+
+    def node(
+        self, machine: Target, *, timeout_s: float = COMMAND_TIMEOUT_S, operation: str = "inspect"
+    ) -> RemoteNode:
+        """Return a machine, to call functions there; `operation` follows "could not" in errors."""
+        return RemoteNode(self, machine.ssh, machine.name, timeout_s, operation)
+
+    def run_call(self, machine: str, call: Call, *, timeout_s: float) -> RemoteResult:
+        with self._checked(machine):
+            return self._client.run_call(machine, call, timeout_s=timeout_s)
+
+    def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> RemotePipe:
+        with self._checked(machine):
+            return self._client.open_pipe(machine, call, timeout_s=timeout_s)
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
@@ -247,7 +253,9 @@ class CheckedShell:
                 raise self._connect_errors.pop(login)
             was_known = self._client.known_host_key(login) != ""
             try:
-                identity = self._identities[login] = _ask_identity(self._client, login)
+                node = RemoteNode(self._client, login, self._name(login), TIMEOUT_S)
+                identity = MachineIdentity(**vars(node.call(identity_on_node.identity)))
+                self._identities[login] = identity
                 return identity
             finally:
                 key = "" if was_known else self._client.known_host_key(login)
@@ -390,14 +398,3 @@ class CheckedShell:
         return WrongMachine(
             self._name(login), problem, join_messages("; or, ", [fix, *other_fixes])
         )
-
-
-def _ask_identity(client: RemoteShell, login: str) -> MachineIdentity:
-    """Return the identity of the machine at this login; raises HostError."""
-    result = client.call(login, "python3 -", stdin=IDENTITY_SCRIPT.encode(), timeout_s=TIMEOUT_S)
-    if result.exit_code != 0:
-        raise HostError("inspect", login, one_line(result.last_line[:200]))
-    identity = json_records.parse(MachineIdentity, result.output)
-    if identity is None:
-        raise HostError("inspect", login, f"unclear answer: {one_line(result.output[:200])}")
-    return identity

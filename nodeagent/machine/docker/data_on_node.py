@@ -1,6 +1,6 @@
 """Reads a node's images, volumes and directories for `deploy`, and prepares them for its services.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 import contextlib
@@ -13,14 +13,13 @@ import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh.remote_programs import (
+from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
     ask_engine_or_none,
     connect_to_engine,
-    in_threads,
-    read_text,
 )
+from nodeagent.machine.ssh.remote_programs import in_threads, read_text
 
 #: Of a container that is never started. The Engine cannot remove a volume that it mounts.
 CARRY_LABEL = "nodeagent.carry"

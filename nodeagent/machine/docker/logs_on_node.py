@@ -1,6 +1,6 @@
 """Reads the logs of a node's tasks, which needs no other node to answer.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 It prints each `Message` of laptop/applications/logs.py on a line. A message of the kind `lines` is
 followed by a compressed batch of records, in the format of the driver json-file.
 
@@ -30,8 +30,9 @@ from datetime import datetime, timezone
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.docker.engine_requests import EngineRefusal, is_engine_running
 from nodeagent.machine.docker.socket_owner import refuse_other_engine
-from nodeagent.machine.ssh.remote_programs import EngineRefusal, is_engine_running, read_text
+from nodeagent.machine.ssh.remote_programs import read_text
 
 HEARTBEAT_S = 1.0
 BATCH_BYTES = 2**17  # and the rest of the last record

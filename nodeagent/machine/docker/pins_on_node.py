@@ -1,11 +1,11 @@
 """Pins services on a manager, for `adopt` and `recover`.
 
-It runs there as a standalone script: machine/ssh/remote_programs.py describes what it may use.
+It runs there: see machine/ssh/calls.py.
 """
 
 from typing import Any
 
-from nodeagent.machine.ssh.remote_programs import ask_engine
+from nodeagent.machine.docker.engine_requests import ask_engine
 
 
 def add_pins(pins: "list[dict[str, Any]]") -> "dict[str, Any]":

@@ -8,8 +8,6 @@ The kernel reports which process wrote an answer. If that process belongs to doc
 Engine is the node's own, whatever its version, package or data-root. Nothing is recorded, so
 nothing becomes outdated. A process outside the unit, such as a proxy, is accepted if its answers
 describe the unit's data-root.
-
-This module is part of the scripts that are sent over SSH: see machine/ssh/remote_programs.py.
 """
 
 import json

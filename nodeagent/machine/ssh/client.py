@@ -21,7 +21,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import IO
 
@@ -29,15 +30,17 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError, own_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
-from nodeagent.machine.ssh import connections, interpreter, pipes
+from nodeagent.machine.ssh import connections, interpreter, pipes, remote_programs
+from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.connections import Connection
 from nodeagent.machine.ssh.interpreter import Interpreter, NotStartedError
 from nodeagent.machine.ssh.login import DEFAULT_USER, SESSION_KEEPALIVE_S, Login, RemoteResult
+from nodeagent.machine.ssh.ssh_pipe import SSH_ERROR_EXIT_CODE, SshPipe
 
 CONNECT_TIMEOUT_S = 10
 MAX_EARLY_LOGINS = 8  # machines that a command logs in to before it knows which it needs
+MAX_EARLY_READ_S = 600.0
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
-SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
 MAX_LINE_BYTES = 4096
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 # The error message of `sudo -n`, in both sudo and sudo-rs.
@@ -228,11 +231,13 @@ class SshClient:
         self._connections: dict[str, Connection] = {}
         self._locks: dict[str, threading.RLock] = {}
 
-    def prepare(self, machine: str, *first_read: str, may_log_in: bool = True) -> None:
+    def prepare(
+        self, machine: str, first_read: Call | None = None, *, may_log_in: bool = True
+    ) -> None:
         """Begin to log in, and to start Python there, while the caller is still loading.
 
-        `first_read` is a slow script with its arguments, which changes and reveals nothing. It is
-        started now if there is a connection, and the first `call` of it returns its result.
+        `first_read` is a slow call that changes and reveals nothing. It is started now if there is
+        a connection, and the first `run_call` of it returns its result.
 
         This does nothing if the host key is new, which has to be reported, or if it would need a
         login that is not wanted. The first command reports any error.
@@ -244,12 +249,61 @@ class SshClient:
                     return
                 connection = self._connection(machine)
                 if first_read and connection.is_unconfirmed:
-                    command = self._ssh_command(machine, first_read[0], first_read[1:])
-                    connection.started[first_read] = pipes.PipedProgram(command)
+                    result = _start_early(self._new_interpreter(machine), first_read)
+                    connection.started.append((first_read, result))
                 if may_log_in or connection.is_unconfirmed:
                     connection.keep(self._new_interpreter(machine))
 
         threading.Thread(target=start, daemon=True).start()
+
+    def run_call(self, machine: str, call: Call, *, timeout_s: float) -> RemoteResult:
+        """See `RemoteShell`. A user other than root needs sudo without a password."""
+        deadline, connection = time.monotonic() + timeout_s, self._connection(machine)
+        with _as_host_errors(machine, timeout_s):
+            if connection.started and connection.started[0][0] == call:
+                early = connection.started.pop()[1]
+                if not wait([early], timeout_s).done:
+                    raise TimeoutError
+                return self._explained(machine, early.result())
+            python, _ = self._start(machine, call, deadline, is_stream=False)
+            with _closed_on_error(python):
+                result = python.result(deadline)
+        connection.keep(python)
+        return self._explained(machine, result)
+
+    def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> SshPipe:
+        deadline = time.monotonic() + timeout_s
+        with _as_host_errors(machine, timeout_s):
+            python, has_started = self._start(machine, call, deadline, is_stream=True)
+            if not has_started:
+                with contextlib.closing(python.ssh):
+                    result = self._explained(machine, python.ssh.wait(deadline))
+                raise HostError("run a command on", machine, result.last_line[:200])
+        return SshPipe(machine, python.ssh)
+
+    def _start(
+        self, machine: str, call: Call, deadline: float, *, is_stream: bool
+    ) -> tuple[Interpreter, bool]:
+        """Return the session of a call, and whether it has started."""
+        connection = self._connection(machine)
+        is_unconfirmed = connection.is_unconfirmed
+        silence_s = connections.MAX_SILENCE_S
+        start_deadline = time.monotonic() + silence_s if is_unconfirmed else deadline
+        python = connection.take_interpreter() or self._new_interpreter(machine)
+        try:
+            with _closed_on_error(python):
+                has_started = python.start(call, deadline, start_deadline, is_stream=is_stream)
+        except NotStartedError:
+            if is_unconfirmed:
+                connection.abandon()
+            python = self._new_interpreter(machine)
+            with _closed_on_error(python):
+                has_started = python.start(call, deadline, deadline, is_stream=is_stream)
+        connection.is_unconfirmed = False
+        return python, has_started
+
+    def _new_interpreter(self, machine: str) -> Interpreter:
+        return Interpreter(self._ssh_command(machine, 'exec "$@"', interpreter.server_command()))
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
@@ -270,7 +324,18 @@ class SshClient:
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         """Like `run`, but a failed script is not an error: the result contains its exit code."""
-        result = self._execute(machine, script, arguments, stdin, timeout_s)
+        deadline = time.monotonic() + timeout_s
+        command = self._confirmed_command(machine, script, arguments)
+        with (
+            _as_host_errors(machine, timeout_s),
+            contextlib.closing(pipes.PipedProgram(command)) as ssh,
+        ):
+            ssh.send(stdin, is_last=True)
+            result = ssh.wait(deadline)
+        return self._explained(machine, result)
+
+    def _explained(self, machine: str, result: RemoteResult) -> RemoteResult:
+        """Return a result, or raise the error for a login that has failed."""
         exit_code = result.exit_code
         if exit_code and _SUDO_WANTS_PASSWORD.match(result.last_line):
             hint = f"give {Login.parse(machine).user} sudo without a password, or log in as root"
@@ -297,52 +362,6 @@ class SshClient:
         if "Permission denied" in result.last_line:
             hint = "run ssh-add if your key has a passphrase, or " + hint
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
-
-    def _execute(
-        self, machine: str, script: str, arguments: Sequence[str], stdin: bytes, timeout_s: float
-    ) -> RemoteResult:
-        """Return the script's result, or ssh's; raises HostError if there is neither."""
-        deadline = time.monotonic() + timeout_s
-        try:
-            if script in interpreter.PYTHON_SCRIPTS:
-                return self._run_python(machine, stdin.decode(), arguments, deadline)
-            command = self._confirmed_command(machine, script, arguments)
-            started = self._connection(machine).started.pop((script, *arguments), None)
-            with contextlib.closing(started or pipes.PipedProgram(command)) as ssh:
-                ssh.send(stdin, is_last=True)
-                return ssh.wait(deadline)
-        except TimeoutError as error:
-            reason = f"no end within {timeout_s:.0f} s"
-            raise HostError("run a command on", machine, reason) from error
-        except pipes.OutputTooLargeError as error:
-            reason = f"its answer is longer than {pipes.MAX_OUTPUT_BYTES // 2**20} MiB"
-            raise HostError("run a command on", machine, reason) from error
-        except OSError as error:
-            raise HostError("run", "ssh", error) from error
-
-    def _run_python(
-        self, machine: str, source: str, arguments: Sequence[str], deadline: float
-    ) -> RemoteResult:
-        connection = self._connection(machine)
-        is_unconfirmed = connection.is_unconfirmed
-        start_deadline = (
-            time.monotonic() + connections.MAX_SILENCE_S if is_unconfirmed else deadline
-        )
-        python = connection.take_interpreter() or self._new_interpreter(machine)
-        try:
-            result = python.run(source, arguments, deadline, start_deadline)
-        except NotStartedError:
-            if is_unconfirmed:
-                connection.abandon()
-            python = self._new_interpreter(machine)
-            result = python.run(source, arguments, deadline, deadline)
-        connection.is_unconfirmed = False
-        connection.keep(python)
-        return result
-
-    def _new_interpreter(self, machine: str) -> Interpreter:
-        script, argument = interpreter.START
-        return Interpreter(self._ssh_command(machine, script, [argument]))
 
     def attach(
         self,
@@ -388,7 +407,7 @@ class SshClient:
     def _confirmed_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
         """Return ssh's command line, after a test of any connection of an earlier command."""
         if self._connection(machine).is_unconfirmed:
-            self._execute(machine, interpreter.PYTHON_SCRIPTS[0], (), b"", 3 * CONNECT_TIMEOUT_S)
+            self.run_call(machine, Call.of(remote_programs.ping), timeout_s=3 * CONNECT_TIMEOUT_S)
         return self._ssh_command(machine, script, arguments)
 
     def _connection(self, machine: str) -> Connection:
@@ -519,6 +538,44 @@ class SshClient:
         except OSError:
             return False
         return True
+
+
+def _start_early(python: Interpreter, call: Call) -> Future[RemoteResult]:
+    future: Future[RemoteResult] = Future()
+    deadline = time.monotonic() + MAX_EARLY_READ_S
+
+    def run() -> None:
+        try:
+            python.start(call, deadline, deadline, is_stream=False)
+            future.set_result(python.result(deadline))
+        except Exception as error:  # noqa: BLE001  `result` raises it again
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+@contextlib.contextmanager
+def _as_host_errors(machine: str, timeout_s: float) -> Iterator[None]:
+    try:
+        yield
+    except TimeoutError as error:
+        raise HostError("run a command on", machine, f"no end within {timeout_s:.0f} s") from error
+    except pipes.OutputTooLargeError as error:
+        reason = f"its answer is longer than {pipes.MAX_OUTPUT_BYTES // 2**20} MiB"
+        raise HostError("run a command on", machine, reason) from error
+    except OSError as error:
+        raise HostError("run", "ssh", error) from error
+
+
+@contextlib.contextmanager
+def _closed_on_error(python: Interpreter) -> Iterator[None]:
+    """End the session after any error, even Ctrl-C, so that the function can notice it."""
+    try:
+        yield
+    except BaseException:
+        python.ssh.close()
+        raise
 
 
 def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:

@@ -12,10 +12,12 @@ import hashlib
 import os
 import stat
 import time
+from concurrent.futures import Future
 
 from nodeagent.core.errors import HostError
+from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.interpreter import Interpreter
-from nodeagent.machine.ssh.pipes import PipedProgram
+from nodeagent.machine.ssh.login import RemoteResult
 
 MAX_IDLE_S = 60
 MAX_AGE_S = 600  # at which no new command uses it, so that a revoked key stops working
@@ -36,7 +38,7 @@ class Connection:
         self._socket = os.path.join(_socket_directory(), name)
         #: Whether an earlier command has opened it, and it has not answered this one yet.
         self.is_unconfirmed = os.path.exists(self._socket)
-        self.started: dict[tuple[str, ...], PipedProgram] = {}  # see `SshClient.prepare`
+        self.started: list[tuple[Call, Future[RemoteResult]]] = []  # see `SshClient.prepare`
         self._idle: list[Interpreter] = []
 
     @property
@@ -56,8 +58,8 @@ class Connection:
         self._idle.clear()
 
     def keep(self, interpreter: Interpreter) -> None:
-        """Keep one session for the next script: sshd allows only ten on a connection."""
-        self._idle[:] = [interpreter] if interpreter.is_worth_keeping else []
+        """Keep one session for the next call: sshd allows only ten on a connection."""
+        self._idle[:] = [] if interpreter.ssh.uses_scarce_files else [interpreter]
 
     def take_interpreter(self) -> Interpreter | None:
         with contextlib.suppress(IndexError):

@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 from nodeagent.core.control_characters import shell_command
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 DEFAULT_USER = "root"
 SESSION_KEEPALIVE_S = 5  # between two empty lines to the script of a `RemoteSession`
@@ -54,7 +55,8 @@ class Login(NamedTuple):
         return shell_command(*login, *sudo, *as_root.split(" "))
 
 
-class RemoteResult(NamedTuple):
+@frozen_dataclass
+class RemoteResult:
     """The result of a command on another machine. That machine may have printed anything."""
 
     exit_code: int

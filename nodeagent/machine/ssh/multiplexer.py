@@ -18,7 +18,8 @@ import threading
 from collections.abc import Callable
 from typing import IO, Any
 
-from nodeagent.machine.ssh.remote_programs import ask_running_engine, list_interfaces, read_text
+from nodeagent.machine.docker.engine_requests import ask_running_engine
+from nodeagent.machine.ssh.remote_programs import list_interfaces, read_text
 
 # The kinds of frames.
 HELLO = 0  # the node's first frame: {"ports": […]} with the TCP ports that listen, or {"error": …}

@@ -10,12 +10,14 @@ import subprocess
 import time
 import weakref
 from collections.abc import Callable
+from typing import IO
 
 from nodeagent.machine.ssh.login import RemoteResult
 
 # Against output without end. A listing of a Swarm needs about 1 MiB for 1,500 tasks.
 MAX_OUTPUT_BYTES = 256 * 2**20
 CHUNK_BYTES = 2**16  # read or written at once
+_LONGEST_WAIT_S = 3600.0  # of one system call
 _WANTED_OPEN_FILES = 10240  # OPEN_MAX, above which macOS may refuse a limit: its setrlimit(2)
 
 
@@ -61,14 +63,14 @@ class PipedProgram:
         Raises OutputTooLargeError, or TimeoutError at the deadline of `time.monotonic`.
         """
         with selectors.DefaultSelector() as selector:
-            if not self._input.closed:
+            if (self._unsent or self._is_last_input) and not self._input.closed:
                 selector.register(self._input, selectors.EVENT_WRITE)
             for pipe in self._open:
                 selector.register(pipe, selectors.EVENT_READ, pipe)
             while self._open and not is_done():
                 if time.monotonic() >= deadline:
                     raise TimeoutError
-                for key, _ in selector.select(deadline - time.monotonic()):
+                for key, _ in selector.select(min(deadline - time.monotonic(), _LONGEST_WAIT_S)):
                     if key.data is None:
                         self._write(selector)
                     elif chunk := os.read(key.fd, CHUNK_BYTES):
@@ -80,11 +82,25 @@ class PipedProgram:
                     raise OutputTooLargeError
         return is_done()
 
+    def detach_input(self) -> IO[bytes]:
+        """Return the program's input, for blocking writes from any thread in place of `send`."""
+        os.set_blocking(self._descriptor, True)
+        return self._input
+
+    def close_output(self) -> None:
+        """Make the program's next write fail."""
+        assert self._process.stdout is not None
+        self._process.stdout.close()
+
     def wait(self, deadline: float) -> RemoteResult:
         """Wait until the program exits; raises as `wait_until` does."""
         self.wait_until(lambda: False, deadline)
+        return self.result(self.exit_code(deadline))
+
+    def exit_code(self, deadline: float) -> int:
+        """Like `wait`, without reading any output."""
         try:
-            return self.result(self._process.wait(deadline - time.monotonic()))
+            return self._process.wait(deadline - time.monotonic())
         except subprocess.TimeoutExpired as error:
             raise TimeoutError from error
 

@@ -1,72 +1,50 @@
-"""Shared code of the programs that the user's computer runs with `python3 -` over SSH.
+"""Reads files and runs programs, for the functions that calls.py runs on a machine."""
 
-Such a program is a function in a command's on_node.py, or `identity` here. It is not stored on the
-machine, and returns a value that is printed as JSON. A machine may have any release or none, so it
-uses only the standard library, `paths`, socket_owner.py and this file; remote_script.py joins these
-into one script. The script has to start under Python 3.6, in order to report it as too old, which
-is why some annotations are quoted. Modules that are slow to load are imported where they are
-needed.
-"""
+from __future__ import annotations
 
-import hashlib
 import json
 import os
-import platform
-import socket
+import signal
 import subprocess
 import threading
 import time
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NoReturn
 
 from nodeagent.core import paths
-from nodeagent.machine.docker.socket_owner import refuse_other_engine
+from nodeagent.machine.ssh.login import RemoteResult
 
+COMMAND_NOT_FOUND = 127  # as in a shell
 _TIMEOUT_S = 20
 _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in /proc/net
 
 
-class EngineRefusal(OSError):
-    def __init__(self: "EngineRefusal", status: int, message: object) -> None:
-        # A registry's errors arrive on several lines.
-        self.status, self.message = status, " ".join(str(message).split())
-        super().__init__(f"the Engine answers {status}: {self.message}")
+def ping() -> None:
+    """Do nothing: the answer shows that the connection works."""
 
 
-def identity() -> "dict[str, Any]":
-    """Return the fields of `MachineIdentity`. This needs neither the agent nor the Engine."""
+def run_nodeagent(words: Sequence[str], stdin: bytes = b"") -> RemoteResult:
+    """Run the machine's own release of nodeagent."""
     try:
-        addresses = [address.partition("/")[0] for _, address in list_interfaces()]
-    except (OSError, ValueError, subprocess.SubprocessError):
-        addresses = []
-    try:
-        fingerprints = fingerprints_of(json.loads(_read_as_edited(paths.SECRETS)))
-    except ValueError:
-        fingerprints = []
-    return {
-        "hostname": platform.node(),
-        "addresses": addresses,
-        "spec": _read_as_edited(paths.SPEC),
-        "identity_json": _read_as_edited(paths.IDENTITY),
-        "fingerprints": fingerprints,
-    }
+        ended = subprocess.run([paths.LAUNCHER, *words], input=stdin, capture_output=True)
+    except FileNotFoundError:
+        return RemoteResult(COMMAND_NOT_FOUND, "", "nodeagent is not installed")
+    output, errors = (each.decode("utf-8", "replace") for each in (ended.stdout, ended.stderr))
+    code = ended.returncode
+    return RemoteResult(code if code >= 0 else 128 - code, output, errors)
 
 
-def fingerprints_of(secrets: Any) -> "list[str]":
-    """Return the fingerprints of the keys in a parsed secrets.json; none if it is damaged."""
-    try:
-        keys = [("ca", pem) for pem in secrets.get("authorities", ())]
-        if "cluster_key" in secrets:
-            keys.append(("key", secrets["cluster_key"]))
-        return [f"{kind} SHA256:{_digest(key)}" for kind, key in keys]
-    except (ValueError, TypeError, AttributeError):
-        return []
+def become(command: Sequence[str]) -> NoReturn:
+    """Run a program on the input and output of a pipe."""
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and that is inherited
+    os.execvp(command[0], list(command))
 
 
 def has_ufw() -> bool:
     return "ENABLED=yes" in read_text("/etc/ufw/ufw.conf")
 
 
-def _read_bytes(path: object) -> bytes:
+def read_bytes(path: object) -> bytes:
     try:
         with open(str(path), "rb") as file:
             return file.read()
@@ -76,14 +54,7 @@ def _read_bytes(path: object) -> bytes:
 
 def read_text(path: object) -> str:
     """Return a file's text; "" if there is no such file."""
-    return _read_bytes(path).decode("utf-8", "replace")
-
-
-def _read_as_edited(path: object) -> str:
-    """Like `read_text`, for a file that an editor may have saved as UTF-16 or with a BOM."""
-    data = _read_bytes(path)
-    is_utf16 = data[:2] in (b"\xff\xfe", b"\xfe\xff")
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    return read_bytes(path).decode("utf-8", "replace")
 
 
 def file_size(path: str) -> int:
@@ -93,11 +64,7 @@ def file_size(path: str) -> int:
         return 0
 
 
-def _digest(key: str) -> str:
-    return hashlib.sha256(f"nodeagent {key.strip()}".encode()).hexdigest()
-
-
-def start_program(*words: object) -> "subprocess.Popen[str]":
+def start_program(*words: object) -> subprocess.Popen[str]:
     command = ["timeout", str(_TIMEOUT_S), *map(str, words)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
 
@@ -111,7 +78,7 @@ def output_of(*words: object) -> str:
         return ""
 
 
-def in_threads(function: Any, items: Any, timeout_s: float) -> "dict[Any, Any]":
+def in_threads(function: Any, items: Any, timeout_s: float) -> dict[Any, Any]:
     """Call a function for all items at once; return the results that arrive in time, by item."""
     results = {}
 
@@ -127,18 +94,21 @@ def in_threads(function: Any, items: Any, timeout_s: float) -> "dict[Any, Any]":
     return dict(results)
 
 
-def list_interfaces() -> "list[tuple[str, str]]":
+def list_interfaces() -> list[tuple[str, str]]:
     """Return the name of an interface and `ADDRESS/PREFIX`, for each IPv4 address."""
     interfaces = []
-    output = subprocess.check_output(["ip", "-json", "-4", "address"], timeout=5)
-    for link in json.loads(output):
+    try:
+        links = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"], timeout=5))
+    except (ValueError, subprocess.SubprocessError) as error:
+        raise OSError(f"`ip address` has failed: {error}") from error
+    for link in links:
         for entry in link.get("addr_info", ()):
             name = entry.get("label", link["ifname"])
             interfaces.append((name, f"{entry['local']}/{entry['prefixlen']}"))
     return interfaces
 
 
-def listening_ports() -> "list[int]":
+def listening_ports() -> list[int]:
     ports = set()
     for table, listening_state in _LISTENING_STATES.items():
         for line in read_text(f"/proc/net/{table}").splitlines()[1:]:
@@ -146,67 +116,3 @@ def listening_ports() -> "list[int]":
             if state == listening_state:
                 ports.add(int(local.rpartition(":")[2], 16))
     return sorted(ports)
-
-
-def connect_to_engine(timeout_s: "float | None" = _TIMEOUT_S) -> Any:
-    """Return an HTTPConnection, or raise OSError."""
-    import http.client
-
-    refuse_other_engine(paths.ENGINE_SOCKET, timeout_s)
-    connection = http.client.HTTPConnection("docker")
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(timeout_s)
-    connection.sock.connect(str(paths.ENGINE_SOCKET))
-    return connection
-
-
-def ask_engine(
-    path: str,
-    body: Any = None,
-    registry_auth: str = "",
-    method: str = "GET",
-    timeout_s: "float | None" = _TIMEOUT_S,
-) -> Any:
-    """Return the Engine's answer, or raise OSError. With a body, the request is a POST."""
-    import http.client
-
-    headers = {"Content-Type": "application/json"}
-    if registry_auth:
-        headers["X-Registry-Auth"] = registry_auth
-    connection = connect_to_engine(timeout_s)
-    try:
-        if body is None:
-            connection.request(method, path, headers=headers)
-        else:
-            connection.request("POST", path, json.dumps(body), headers)
-        response = connection.getresponse()
-        text = response.read()
-        answer = json.loads(text) if text or (body is None and method == "GET") else {}
-    except (ValueError, http.client.HTTPException) as error:
-        raise OSError(f"the Engine's answer is unclear: {error}") from error
-    if response.status not in (200, 201, 204):
-        message = answer.get("message", answer) if isinstance(answer, dict) else answer
-        raise EngineRefusal(response.status, message)
-    return answer
-
-
-def ask_engine_or_none(path: str) -> Any:
-    try:
-        return ask_engine(path)
-    except OSError:
-        return None
-
-
-def ask_running_engine(path: str) -> Any:
-    """Return None if the Engine is down: a request to its socket would start it."""
-    return ask_engine_or_none(path) if is_engine_running() else None
-
-
-def is_engine_running() -> bool:
-    return output_of("systemctl", "is-active", paths.ENGINE_UNIT).strip() == "active"
-
-
-def has_autolock(info: "dict[str, Any]") -> bool:
-    for key in ("Swarm", "Cluster", "Spec", "EncryptionConfig"):
-        info = info.get(key) or {}
-    return bool(info.get("AutoLockManagers"))

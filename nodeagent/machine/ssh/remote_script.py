@@ -6,12 +6,7 @@ import importlib
 import inspect
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator
-
-from nodeagent.core import paths
-from nodeagent.machine.docker import socket_owner
-from nodeagent.machine.ssh import remote_programs
 
 _OWN_IMPORT = re.compile(r"^from nodeagent\S* import (\([^)]*\)|.*)\n", re.MULTILINE)
 _IMPORTED = re.compile(r"^from (nodeagent\S*) import (\([^)]*\)|.*)", re.MULTILINE)
@@ -28,21 +23,6 @@ class Importer:
         exec(SOURCES.get(module.__name__, ""), vars(module))
 sys.meta_path.insert(0, Importer)
 """
-
-
-def script_for(program: Callable[..., object], *arguments: object) -> str:
-    """Return a script that prints the function's result as JSON, and needs nothing but Python.
-
-    The arguments are part of the script, so that they appear in no command line and in no file.
-    """
-    modules = dict.fromkeys((socket_owner, remote_programs, sys.modules[program.__module__]))
-    source = _OWN_IMPORT.sub("", "\n".join(map(inspect.getsource, modules)))
-    names = sorted(set(re.findall(r"\bpaths\.([A-Z_]+)", source)))
-    paths_class = "class paths:\n"
-    for name in names:
-        paths_class += f"    {name} = {str(getattr(paths, name))!r}\n"
-    call = f"{program.__name__}(*json.loads({json.dumps(arguments)!r}))"
-    return f"{paths_class}{source}\nprint(json.dumps({call}))\n"
 
 
 def script_with_imports(program: Callable[..., object], *arguments: object) -> str:
@@ -72,3 +52,6 @@ def _imported_modules(source: str) -> Iterator[str]:
             yield from (f"{parent}.{name}" for name in re.findall(r"\w+", names))
         else:
             yield parent
+
+
+script_for = script_with_imports

@@ -14,10 +14,10 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import consul
-from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
+from tests.unit.laptop.fake_ssh import FakeSsh
 
 ADDRESSES = {
     "server1": "10.10.0.11",
@@ -48,7 +48,7 @@ def cluster_status(**states: str | None) -> RemoteResult:
     return printed({"schema_version": 1, "sentence": summary, "nodes": nodes, "services": []})
 
 
-class Machines:
+class Machines(FakeSsh):
     """Takes the place of SshClient. A command that no table has fails the test."""
 
     def __init__(self) -> None:
@@ -62,17 +62,20 @@ class Machines:
         self.sessions: list[tuple[str, tuple[str, ...]]] = []
         self.stdin = b""
 
+    def log_in(self, machine, _call):
+        if NAMES_BY_LOGIN[machine] in self.off:
+            cause = f"ssh: connect to host {machine} port 22: Connection timed out"
+            raise LoginError("log in to", machine, cause)
+        return NAMES_BY_LOGIN[machine]
+
+    def identity(self, name):
+        return {"hostname": self.hostnames.get(name, name), "spec": "cluster: demo"}
+
     def call(
         self, machine: str, _script: str, *arguments: str, stdin: bytes = b"", timeout_s: float = 1
     ) -> RemoteResult:
         assert timeout_s > 0
-        name, command = NAMES_BY_LOGIN[machine], " ".join(arguments)
-        if name in self.off:
-            cause = f"ssh: connect to host {machine} port 22: Connection timed out"
-            raise LoginError("log in to", machine, cause)
-        if stdin == IDENTITY_SCRIPT.encode():
-            hostname = self.hostnames.get(name, name)
-            return printed({"hostname": hostname, "spec": "cluster: demo"})
+        name, command = self.log_in(machine, None), " ".join(arguments)
         if stdin.decode() in (disruption.CLUSTER_SCRIPT, SWARM_SCRIPT):
             return printed({"peers": "", "members": "", **self.swarm})
         if stdin.decode() == disruption.STORAGE_SCRIPT and command not in self.answers:
@@ -103,12 +106,6 @@ class Machines:
         assert not has_terminal
         self.sessions.append((NAMES_BY_LOGIN[machine], arguments))
         return 42
-
-    def prepare(self, *_arguments: str, **_options: bool) -> None:
-        pass
-
-    def known_host_key(self, machine: str) -> str:
-        return f"ED25519 of {machine}"
 
     def asked_for(self, command: str) -> list[str]:
         return [name for name, asked in self.calls if asked == command]

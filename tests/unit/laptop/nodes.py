@@ -28,7 +28,7 @@ from nodeagent.laptop.push import lock, serial
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness, shell
+from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
@@ -40,6 +40,7 @@ from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node, Service
+from tests.unit.laptop.fake_ssh import FakeSsh
 
 CLUSTER_YAML = """\
 cluster: demo
@@ -84,7 +85,7 @@ class LockSession:
 
 
 @dataclass
-class Shell:
+class Shell(FakeSsh):
     """Reaches the machines of a model, each by its host name as the login."""
 
     model: ClusterModel
@@ -173,12 +174,6 @@ class Shell:
         node.lock_file = name
         return session
 
-    def prepare(self, *_arguments: str, **_options: bool) -> None:
-        pass
-
-    def known_host_key(self, machine: str) -> str:
-        return f"ED25519 of {machine}"
-
     def replace_host_key(self, machine: str) -> list[str]:
         self.rebuilt[machine].has_other_host_key = False
         return ["demo/known_hosts"]
@@ -189,6 +184,12 @@ class Shell:
     def is_port_reachable(self, machine: str, port: int) -> bool:
         assert port == 2377, machine
         return False
+
+    def log_in(self, machine, call):
+        return self._log_in(machine, call.function.__name__)
+
+    def identity(self, node):
+        return json.loads(node.identity())
 
     def _log_in(self, machine: str, script: str) -> Node:
         node = self.strangers.get(machine) or self.rebuilt.get(machine) or self.nodes[machine]
@@ -210,7 +211,6 @@ class Shell:
         if script == RUN_NODEAGENT and arguments[0] != "status":
             return None
         answers: dict[str, Callable[[], str]] = {
-            shell.IDENTITY_SCRIPT: node.identity,
             machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
             SWARM_SCRIPT: lambda: self._swarm_listing(node),

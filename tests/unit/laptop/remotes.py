@@ -23,7 +23,6 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.ssh import consul, installer, probe, readiness
-from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
@@ -31,6 +30,7 @@ from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
+from tests.unit.laptop.fake_ssh import FakeSsh
 
 LIST = "server1 203.0.113.1 10.0.0.1\nworker1 203.0.113.2 10.0.0.2\n"
 PROGRAM = "a release"
@@ -93,7 +93,7 @@ class ProbeSession:
 
 
 @dataclass
-class FakeShell:
+class FakeShell(FakeSsh):
     """Machines that do as Bootstrap's commands say, by their addresses."""
 
     remotes: dict[str, Remote]
@@ -102,9 +102,6 @@ class FakeShell:
     commands: list[tuple[str, str]] = field(default_factory=list)
     probed: list[str] = field(default_factory=list)
     probes: list[ProbeSession] = field(default_factory=list)  # that run now
-
-    def prepare(self, *_arguments: str, **_options: bool) -> None:
-        pass
 
     def known_host_key(self, machine: str) -> str:
         return self.remotes[machine].key
@@ -115,10 +112,7 @@ class FakeShell:
     def forget_host_key(self, machine: str) -> None:
         raise AssertionError(machine)
 
-    def run(
-        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        assert timeout_s > 0
+    def log_in(self, machine, _call):
         remote = self.remotes[machine]
         if remote.has_another_key:
             raise HostKeyMismatch(machine, "SHA256:new", f"ssh-keygen -R {machine}")
@@ -128,8 +122,17 @@ class FakeShell:
             remote.refuses -= 1
             raise LoginError("log in to", machine, remote.login_error)
         remote.key = f"ED25519 of {machine}"
-        if stdin == IDENTITY_SCRIPT.encode():
-            return _identity(_droplet(machine) | remote.about, remote.secrets)
+        return machine
+
+    def identity(self, machine):
+        remote = self.remotes[machine]
+        return json.loads(_identity(_droplet(machine) | remote.about, remote.secrets))
+
+    def run(
+        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        assert timeout_s > 0
+        remote = self.remotes[self.log_in(machine, None)]
         word = command.split()[0]
         self.commands.append((machine, word))
         if re.search(rb"json.dumps\(\w*container", stdin):
@@ -154,9 +157,7 @@ class FakeShell:
     def call(
         self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
-        output = self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
-        if stdin == IDENTITY_SCRIPT.encode():
-            return RemoteResult(0, output, "")
+        self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
         remote = self.remotes[machine]
         if command == installer.INSTALL_SCRIPT:
             return RemoteResult(int(bool(remote.install_error)), "", remote.install_error)

@@ -88,13 +88,13 @@ def test_the_tables_and_the_json_without_the_first_server(machines, capfd, words
 
 @pytest.mark.usefixtures("shop")
 def test_without_a_name_it_makes_one_request(machines, monkeypatch):
-    logins, call = [], machines.call
+    logins, call = [], machines.log_in
 
     def count(login, *arguments, **options):
         logins.append(login)
         return call(login, *arguments, **options)
 
-    monkeypatch.setattr(machines, "call", count)
+    monkeypatch.setattr(machines, "log_in", count)
     monkeypatch.delattr(RemoteConsul, "get")
     assert main(["ps", "demo"]) == Exit.OK
     assert logins == ["192.0.2.11"] * 2, "the machine's identity, and the listing"

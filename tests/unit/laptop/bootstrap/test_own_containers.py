@@ -17,7 +17,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NotConfirmed, RefusedError
 from nodeagent.laptop.bootstrap import on_node, own_containers, start_over
 from nodeagent.laptop.ssh import installer
-from nodeagent.machine.ssh.remote_programs import EngineRefusal
+from nodeagent.machine.docker.engine_requests import EngineRefusal
 from nodeagent.machine.terminal import confirm
 from tests.unit.laptop.bootstrap.test_start_over import write_line
 from tests.unit.laptop.nodes import Killed

@@ -20,7 +20,6 @@ from nodeagent.laptop import maintenance, restic_credentials
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh.readiness import STATUS_SCRIPT
-from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from tests.unit.laptop.cluster_model import (
     BAD_OPTION,
     NEW_DIGEST,
@@ -86,7 +85,7 @@ def test_a_push_logs_in_everywhere_first_and_waits_only_once_for_a_worker_that_i
     laptop.shell.before_call = lambda node, script: calls.append((node.hostname, script))
     with pytest.raises(RefusedError, match=r"cedar: Connection timed out\n.*--without cedar"):
         laptop.push()
-    assert set(calls[:3]) == {(name, IDENTITY_SCRIPT) for name in ("alder", "birch", "cedar")}
+    assert set(calls[:3]) == {(name, "identity") for name in ("alder", "birch", "cedar")}
     assert [name for name, _ in calls].count("cedar") == 1
 
 

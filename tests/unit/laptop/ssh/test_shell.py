@@ -6,8 +6,6 @@ import ast
 import inspect
 import json
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,10 +18,13 @@ from nodeagent.core.errors import LoginError, RefusedError, WrongMachine
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import dump_fingerprints, fingerprints_of_secrets
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT, CheckedShell, MachineIdentity
+from nodeagent.laptop.ssh.identity_on_node import Identity, identity
+from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.calls import Call
+from nodeagent.machine.ssh.remote_programs import ping
 from tests.unit.fakes import FakeFiles
+from tests.unit.laptop.fake_ssh import FakeSsh
 
 
 def secrets(ca: str, key: str = "") -> str:
@@ -34,36 +35,41 @@ def keys(ca: str, key: str = "") -> tuple[str, ...]:
     return tuple(fingerprints_of_secrets(secrets(ca, key)))
 
 
-ALDER = MachineIdentity("alder", ("10.0.0.1",), "cluster: demo", "", keys("ca", "key"))
-BIRCH = MachineIdentity("birch", ("10.0.0.2",), "cluster: demo", "", keys("ca"))
+ALDER = Identity("alder", ("10.0.0.1",), "cluster: demo", "", keys("ca", "key"))
+BIRCH = Identity("birch", ("10.0.0.2",), "cluster: demo", "", keys("ca"))
 RECORD = {"fingerprints": dump_fingerprints(frozenset(ALDER.fingerprints))}
 SECRETS = {"secrets.json": secrets("ca", "key")}
 DIRECTORIES = {"a-clone": RECORD, "of-the-last-release": SECRETS, "a-clone-of-that": {}}
 
 
 @dataclass
-class Client:
+class Client(FakeSsh):
     """Answers who it is, and records every other command."""
 
-    machines: dict[str, MachineIdentity]  # by the login; any other is down
+    machines: dict[str, Identity]  # by the login; any other is down
     reached: list[str] = field(default_factory=list)
     questions: int = 0
     known: set[str] = field(default_factory=set)
 
-    def call(self, machine: str, *_words: str, stdin: bytes = b"", **_options: Any) -> RemoteResult:
+    def log_in(self, machine, _call):
         if machine not in self.machines:
             raise LoginError("log in to", machine, "Connection timed out")
         self.known.add(machine)
-        if stdin != IDENTITY_SCRIPT.encode():
-            self.reached.append(machine)
-        self.questions += stdin == IDENTITY_SCRIPT.encode()
-        return RemoteResult(0, json_records.dump(self.machines[machine]), "")
+        return machine
+
+    def identity(self, machine):
+        self.questions += 1
+        return self.machines[machine]
+
+    def ping(self, machine):
+        self.reached.append(machine)
 
     def known_host_key(self, machine: str) -> str:
         return "ED25519 SHA256:x" if machine in self.known else ""
 
-    def __getattr__(self, _name: str) -> Any:
-        return self.call
+
+def reach(shell, login):
+    shell.run_call(login, Call.of(ping), timeout_s=1)
 
 
 def shell_for(client: Any, files: dict[str, str], said: list[str] | None = None) -> CheckedShell:
@@ -76,16 +82,16 @@ def shell_for(client: Any, files: dict[str, str], said: list[str] | None = None)
     return CheckedShell(client, directory, ([] if said is None else said).append)
 
 
-AS_BIRCH: dict[str, tuple[MachineIdentity, str]] = {
+AS_BIRCH: dict[str, tuple[Identity, str]] = {
     "itself": (BIRCH, ""),
     "with-a-domain": (replace(BIRCH, hostname="Birch.example.com", addresses=()), ""),
     "renamed": (replace(BIRCH, hostname="elm"), ""),
     "with-damaged-keys": (replace(BIRCH, fingerprints=()), ""),
     "with-a-broken-spec": (replace(BIRCH, spec="{", identity_json='{"cluster": "demo"}'), ""),
-    "no-node-yet": (MachineIdentity("debian", ("10.0.0.2",)), ""),
+    "no-node-yet": (Identity("debian", ("10.0.0.2",)), ""),
     "the-server": (ALDER, "birch has the login b, where alder answers"),
     "an-unlisted-node": (replace(BIRCH, hostname="elm", addresses=()), "where elm answers"),
-    "somebodys-machine": (MachineIdentity("mail", ("10.9.0.2",)), "where mail answers"),
+    "somebodys-machine": (Identity("mail", ("10.9.0.2",)), "where mail answers"),
     "of-a-namesake": (replace(BIRCH, fingerprints=keys("other")), "another cluster of this name"),
     "of-one-without-security": (
         replace(BIRCH, spec="cluster: demo\nsecurity: off", fingerprints=()),
@@ -107,9 +113,9 @@ def test_only_the_machine_of_the_line_gets_a_command(case: str, directory: str) 
     shell = shell_for(client, DIRECTORIES[directory])
     if refusal:
         with pytest.raises(WrongMachine, match=f"{refusal}.*correct its line in demo/machines"):
-            shell.call("b", "reboot", timeout_s=1)
+            reach(shell, "b")
     else:
-        shell.call("b", "reboot", timeout_s=1)
+        reach(shell, "b")
     assert client.reached == ([] if refusal else ["b"])
 
 
@@ -119,9 +125,9 @@ def test_a_rotated_ca_is_learned_from_a_server_with_the_key(files: dict[str, str
     client = Client({"a": replace(ALDER, fingerprints=keys("new", "other")), "b": worker})
     for login in "ab":
         with pytest.raises(WrongMachine):
-            shell_for(client, files).call(login, "reboot", timeout_s=1)
+            reach(shell_for(client, files), login)
     client.machines["a"] = replace(ALDER, fingerprints=keys("new", "key"))
-    shell_for(client, files).call("b", "reboot", timeout_s=1)
+    reach(shell_for(client, files), "b")
     assert client.reached == ["b"]
 
 
@@ -130,14 +136,14 @@ def test_a_directory_without_a_list_learns_a_rotated_ca_from_the_named_machines(
     client = Client({"a": server, "b": replace(BIRCH, fingerprints=keys("new"))})
     shell = shell_for(client, SECRETS | {"machines.txt": ""})
     shell.add_targets([Target("birch", "b", "", "worker"), Target("alder", "a", "", "worker")])
-    shell.call("b", "true", timeout_s=1)
+    reach(shell, "b")
     assert client.reached == ["b"]
 
 
 def test_a_directory_with_security_reaches_no_node_without() -> None:
     server = replace(ALDER, spec="cluster: demo\nsecurity: off", fingerprints=())
     with pytest.raises(WrongMachine, match="which has no security"):
-        shell_for(Client({"a": server}), {}).call("a", "reboot", timeout_s=1)
+        reach(shell_for(Client({"a": server}), {}), "a")
 
 
 def test_a_directory_without_fingerprints_changes_nothing_on_the_word_of_one_machine() -> None:
@@ -147,35 +153,35 @@ def test_a_directory_without_fingerprints_changes_nothing_on_the_word_of_one_mac
     [line] = re.findall("run: echo '(.*)' >>demo/fingerprints$", str(refusal.value))
     shell = shell_for(Client({"a": ALDER}), {"fingerprints": f"{line}\n"})
     shell.refuse_unconfirmed_cluster()
-    shell.call("a", "reboot", timeout_s=1)
+    reach(shell, "a")
 
 
 def test_an_interrupted_bootstrap_reaches_its_new_node_behind_nat() -> None:
     client = Client({"b": replace(BIRCH, hostname="vps7")})
     listed = {"machines.txt": "NAME LOGIN ADDRESS ROLE\nbirch b\n"}
-    shell_for(client, RECORD | listed).call("b", "true", timeout_s=1)
+    reach(shell_for(client, RECORD | listed), "b")
     assert client.reached == ["b"]
 
 
 def test_a_directory_without_security_reaches_no_node_with_keys() -> None:
     shell = shell_for(Client({"a": ALDER}), {"cluster.yaml": "cluster: demo\nsecurity: off"})
     with pytest.raises(WrongMachine, match="has keys"):
-        shell.call("a", "reboot", timeout_s=1)
+        reach(shell, "a")
 
 
 def test_a_machine_is_asked_once_for_each_connection_and_its_new_host_key_is_printed() -> None:
     said: list[str] = []
     client = Client({"b": BIRCH})
     shell = shell_for(client, RECORD, said)
-    shell.call("b", "true", timeout_s=1)
-    shell.call("b", "true", timeout_s=1)
+    reach(shell, "b")
+    reach(shell, "b")
     assert client.questions == 1
     client.machines.clear()
     with pytest.raises(LoginError):
-        shell.call("b", "true", timeout_s=1)
+        reach(shell, "b")
     client.machines["b"] = ALDER
     with pytest.raises(WrongMachine):
-        shell.call("b", "true", timeout_s=1)
+        reach(shell, "b")
     assert said == ["birch: first contact, trusted by its key ED25519 SHA256:x"]
 
 
@@ -184,7 +190,7 @@ def test_a_machine_is_asked_once_for_each_connection_and_its_new_host_key_is_pri
     [
         name
         for name, method in inspect.getmembers(RemoteShell, inspect.isfunction)
-        if "script" in inspect.signature(method).parameters
+        if {"script", "call", "command"} & inspect.signature(method).parameters.keys()
     ],
 )
 def test_every_way_to_run_a_script_is_checked(name: str) -> None:
@@ -226,11 +232,10 @@ def _users_of_the_client(module: ast.Module) -> Iterator[ast.AST]:
                 yield node
 
 
-def test_a_node_computes_the_same_fingerprints_and_does_not_send_its_key(tmp_path: Path) -> None:
+def test_a_node_computes_the_same_fingerprints_and_does_not_send_its_key(tmp_path, monkeypatch):
     text = secrets("a certificate\n", "the-key")
     (tmp_path / "secrets.json").write_text(text)
-    script = IDENTITY_SCRIPT.replace(str(paths.SECRETS.parent), str(tmp_path))
-    script = script.replace(str(paths.STATE), str(tmp_path))
-    output = subprocess.check_output([sys.executable, "-"], input=script, text=True)
+    monkeypatch.setattr(paths, "SECRETS", tmp_path / "secrets.json")
+    output = json_records.dump(identity())
     assert set(json.loads(output)["fingerprints"]) == fingerprints_of_secrets(text) != set()
     assert "the-key" not in output

@@ -16,9 +16,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.laptop.ssh.on_node import swarm_listing
 from nodeagent.machine.docker import socket_owner
 from nodeagent.machine.docker.engine import DockerDaemon
+from nodeagent.machine.docker.engine_requests import ask_engine
 from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
 from nodeagent.machine.probes.local_probes import LocalProbes
-from nodeagent.machine.ssh.remote_programs import ask_engine
 
 #: Answers on a socket that it inherits, as after socket activation, and logs each request.
 ENGINE = """
