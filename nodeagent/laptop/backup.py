@@ -23,17 +23,15 @@ from nodeagent.laptop.ssh.cluster import (
     first_answer,
     query_json,
     servers_first,
+    stream_program,
 )
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.linux.files import TEMPORARY_FILES
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process.command_output import receive_file
+from nodeagent.machine.ssh.remote_programs import file_size
 from nodeagent.shared.backups import backup_names
 from nodeagent.shared.reports.backup_list import BackupListing
-
-HAS_FILE = 'test -f "$1"'
-PRINT_FILE = 'exec cat "$1"'
 
 
 def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
@@ -102,20 +100,17 @@ def download(
     def check_has_copy(machine: Target) -> None:
         if machine in failures:
             raise failures[machine]
-        result = cluster.shell.call(machine.ssh, HAS_FILE, source, timeout_s=COMMAND_TIMEOUT_S)
-        if result.exit_code != 0:
+        if not cluster.shell.node(machine).call(file_size, source):
             raise RemoteCommandFailed(machine, f"there is no {name}")
 
     def write_copy(machine: Target, output: BinaryIO) -> None:
         try:
-            exit_code = cluster.shell.attach(machine.ssh, PRINT_FILE, source, output=output)
+            exit_code = stream_program(cluster, machine, ("cat", source), output)
         except HostError as error:
             failures[machine] = error
             return
-        if exit_code != 0:  # cat has failed there, or ssh could not write here
-            failures[machine] = RemoteCommandFailed(
-                machine, "the copy broke off; is the disk here full?"
-            )
+        if exit_code != 0:
+            failures[machine] = RemoteCommandFailed(machine, "the copy broke off")
 
     def is_intact(sha256: str) -> bool:
         return name.endswith(backup_names.name_suffix(sha256))

@@ -16,13 +16,11 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster, run_command
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.protocols import Pki
+from nodeagent.machine.ssh.remote_programs import file_names
 from nodeagent.shared.backups import backup_names, contents
-
-LIST_SCRIPT = f"[ ! -d {paths.BACKUPS} ] || ls {paths.BACKUPS}"
 
 
 def folder(directory: ClusterDirectory) -> Path:
@@ -70,8 +68,8 @@ def _list_backups(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Ta
     """List the files, which needs no Consul. Only well-formed names count: they become paths."""
 
     def list_on(machine: Target) -> list[str]:
-        output = cluster.shell.run(machine.ssh, LIST_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
-        return backup_names.backup_names(output.split())
+        names = cluster.shell.node(machine).call(file_names, str(paths.BACKUPS))
+        return backup_names.backup_names(names)
 
     names_by_machine = {}
     for machine, answer in cluster.on_each(list_on, machines).items():

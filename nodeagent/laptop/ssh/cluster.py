@@ -10,9 +10,10 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, Protocol, TypeVar
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar
 
-from nodeagent.core import json_records, json_text
+from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import (
     Exit,
@@ -25,7 +26,6 @@ from nodeagent.core.errors import (
     own_line,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.messages import relayed_line
@@ -39,7 +39,9 @@ from nodeagent.laptop.ssh.parallel import (
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.ssh import remote_node
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_programs import COMMAND_NOT_FOUND, become, run_nodeagent
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.update_records import OLDEST_RELEASE, is_too_old
 
@@ -50,7 +52,6 @@ if TYPE_CHECKING:  # the daily commands do not load these
 
 T = TypeVar("T")
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
-COMMAND_NOT_FOUND = 127  # the shell's exit code
 _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
 log = logging.getLogger(__name__)
 
@@ -219,9 +220,8 @@ def query_json(
     The exit code is ignored, because `status` and `diagnose` use it to report a state. Raises
     RemoteCommandFailed if the output is not JSON, or if `parse` rejects it.
     """
-    result = cluster.shell.call(
-        machine.ssh, RUN_NODEAGENT, *words, "--json", stdin=stdin, timeout_s=timeout_s
-    )
+    node = cluster.shell.node(machine, timeout_s=timeout_s, operation="run nodeagent on")
+    result = node.call(run_nodeagent, (*words, "--json"), stdin)
     if result.exit_code != 0 and not result.output.strip():
         raise _failure(machine, result)
     try:
@@ -259,12 +259,10 @@ def follow_command(
 ) -> int:
     """Run a long-running command, print its output line by line, and return its exit code."""
     show = print if "--json" in words else cluster.say
-
-    def attach(output: BinaryIO) -> int:
-        return cluster.shell.attach(machine.ssh, RUN_NODEAGENT, *words, output=output, stdin=stdin)
-
+    command = (str(paths.LAUNCHER), *words)
+    producer = partial(stream_program, cluster, machine, command, stdin=stdin)
     exit_code: int = Exit.WAITING
-    for _, event in merge_lines({machine.name: attach}):
+    for _, event in merge_lines({machine.name: producer}):
         if isinstance(event, HostError):
             raise may_have_begun(machine, words[0], event) from event
         if isinstance(event, int):
@@ -274,9 +272,20 @@ def follow_command(
     return exit_code
 
 
+def stream_program(
+    cluster: ShellAccess,
+    machine: Target,
+    command: Sequence[str],
+    output: IO[bytes],
+    stdin: IO[bytes] | None = None,
+) -> int:
+    """Run a program without a time limit, and return its exit code; raises HostError."""
+    return remote_node.copy(cluster.shell.node(machine).pipe(become, command), output, stdin)
+
+
 def _call_command(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:
     try:
-        return cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
+        return cluster.shell.node(machine, timeout_s=CHANGE_TIMEOUT_S).call(run_nodeagent, words)
     except HostError as error:
         raise may_have_begun(machine, words[0], error) from error
 

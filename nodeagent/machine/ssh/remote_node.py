@@ -158,7 +158,9 @@ def copy(pipe: RemotePipe, output: IO[bytes], source: IO[bytes] | None = None) -
     """Connect a pipe to files, and pass on its errors; return its exit code. Raises HostError."""
 
     def send() -> None:
-        while source and (chunk := source.read(CHUNK_BYTES)):
+        # A buffer would hold back what the user types, and its lock would prevent Python's exit.
+        unbuffered = getattr(source, "raw", source)
+        while unbuffered and (chunk := unbuffered.read(CHUNK_BYTES)):
             pipe.write(chunk)
         pipe.end_input()
 

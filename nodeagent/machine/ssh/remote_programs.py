@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -37,7 +38,11 @@ def run_nodeagent(words: Sequence[str], stdin: bytes = b"") -> RemoteResult:
 def become(command: Sequence[str]) -> NoReturn:
     """Run a program on the input and output of a pipe."""
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and that is inherited
-    os.execvp(command[0], list(command))
+    try:
+        os.execvp(command[0], list(command))
+    except FileNotFoundError:
+        print(os.path.basename(command[0]), "is not installed", file=sys.stderr, flush=True)
+        os._exit(COMMAND_NOT_FOUND)
 
 
 def has_ufw() -> bool:
@@ -62,6 +67,10 @@ def file_size(path: str) -> int:
         return os.path.getsize(path)
     except OSError:
         return 0
+
+
+def file_names(directory: str) -> list[str]:
+    return os.listdir(directory) if os.path.isdir(directory) else []
 
 
 def start_program(*words: object) -> subprocess.Popen[str]:

@@ -9,6 +9,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
@@ -82,6 +83,18 @@ class Machines(FakeSsh):
             return printed({"mounts": "", "volumes": []})
         if stdin.decode() == consul.SCRIPT and arguments[1] == "txn?consistent":  # no key exists
             return printed({"status": 200, "body": json.dumps({"Results": None})})
+        return self.run_nodeagent(name, arguments, stdin)
+
+    def become(self, name, command):
+        """A command of nodeagent is in the tables without the program, and a file by its path."""
+        is_omitted = command[0] in (str(paths.LAUNCHER), "cat")
+        return self.run_nodeagent(name, command[is_omitted:])
+
+    def file_size(self, name, path):
+        return len(self.run_nodeagent(name, [path]).output)
+
+    def run_nodeagent(self, name, words, stdin=b""):
+        command = " ".join(words)
         self.calls.append((name, command))
         self.stdin += stdin
         answer = self.own_answers.get((name, command)) or self.answers[command]

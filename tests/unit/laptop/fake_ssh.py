@@ -54,7 +54,8 @@ class FakePipe:
 
     def read(self, _timeout_s):
         for item in self._items:
-            return f"{json_records.dump(item)}\n".encode() if self._is_stream else item.encode()
+            data = f"{json_records.dump(item)}\n" if self._is_stream else item
+            return data if isinstance(data, bytes) else data.encode()
         return b""
 
     def write(self, data):

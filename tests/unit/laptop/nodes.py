@@ -13,12 +13,11 @@ import tarfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
-from typing import IO, Any
+from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.core.paths import RUN_NODEAGENT
-from nodeagent.laptop import disruption, last_backup, maintenance, reboot, remove, teardown
+from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import containers, machine_facts
 from nodeagent.laptop.directory import renewal
@@ -127,28 +126,37 @@ class Shell(FakeSsh):
         output = self._read(node, script, arguments)
         if output is not None:
             return RemoteResult(0, output, "")
+        self.begin_change(node, script)
+        return ended(self._change(node, script, arguments, stdin))
+
+    def begin_change(self, node, name):
+        """Every method that changes a machine calls this first."""
         self.commands_left -= 1
         if self.commands_left < 0:
             raise Killed
-        self.before_change(node, script)
-        return RemoteResult(self._change(node, script, arguments, stdin), "", "it has failed")
+        self.before_change(node, name)
 
     def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
         raise AssertionError((machine, script, arguments, has_terminal))
 
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        """Run `drain` on a server, for any node; or `move`, which that server carries out."""
-        if arguments[:1] == ("move",):
-            return self.call(machine, script, *arguments, timeout_s=1).exit_code
-        assert (script, arguments[0], stdin) == (RUN_NODEAGENT, "drain", None)
-        asked, node = self._log_in(machine, script), self.nodes[arguments[-1]]
+    def run_nodeagent(self, node, words, _stdin=b""):
+        if words[0] == "status":
+            return RemoteResult(0, self.model.cluster_status(), "")
+        self.begin_change(node, words[0])
+        return ended(self._run_command(words))
+
+    def become(self, node, command):
+        assert command[0] == str(paths.LAUNCHER)
+        if command[1] != "drain":
+            return self.run_nodeagent(node, command[1:])
+        exit_code = self._drain_for_owner(node, command[2:])
+        return RemoteResult(exit_code, "" if exit_code else "done\n", "")
+
+    def file_names(self, _node, _directory):
+        return []
+
+    def _drain_for_owner(self, asked, arguments):
+        node = self.nodes[arguments[-1]]
         if not asked.is_server and asked is not node:  # a worker can drain only itself
             return Exit.BLOCKED
         if not node.is_member or not self.model.has_quorum("engine"):
@@ -158,8 +166,6 @@ class Shell(FakeSsh):
             self.model.undrain(node, node.drained_by)
         else:
             self.model.drain(node, "owner")
-        assert output is not None
-        output.write(b"done\n")
         return 0
 
     def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
@@ -208,19 +214,15 @@ class Shell(FakeSsh):
             return user_data(node.spec, role, node.secrets)
         if script.startswith("sha256sum"):
             return ""
-        if script == RUN_NODEAGENT and arguments[0] != "status":
-            return None
         answers: dict[str, Callable[[], str]] = {
             machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
             SWARM_SCRIPT: lambda: self._swarm_listing(node),
             consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
-            RUN_NODEAGENT: self.model.cluster_status,
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
             readiness.STATUS_SCRIPT: lambda: node.status,
-            last_backup.LIST_SCRIPT: lambda: "",
             containers.SELF_TEST_SCRIPT: lambda: "{}",
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
@@ -251,8 +253,6 @@ class Shell(FakeSsh):
                 node.secrets = files.get("secrets.json", "")
                 node.is_member = node.is_running = node.is_installed = True
                 self.nodes[node.hostname] = node
-            case _ if script == RUN_NODEAGENT:
-                return self._run_command(arguments)
             case push_node.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
             case serial.RECORD_SCRIPT:
@@ -356,6 +356,10 @@ class Shell(FakeSsh):
         self.model.install(node, files["node.yaml"], releases.get(release_file, ""))
         if not node.is_server:
             node.secrets = secrets_for("worker", node.secrets)
+
+
+def ended(exit_code):
+    return RemoteResult(int(exit_code), "", "it has failed" if exit_code else "")
 
 
 @functools.lru_cache(maxsize=16)

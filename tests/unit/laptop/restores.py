@@ -14,13 +14,12 @@ import re
 import tempfile
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import pytest
 
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import NodeagentError
-from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.core.quantities import DAY_S, exact_time
 from nodeagent.laptop import restic_credentials
 from nodeagent.machine.backup import file_format
@@ -72,9 +71,10 @@ class Site:
         Path("release").write_text("a release")
         Path("demo/cluster.yaml").touch()  # by which the command recognises a cluster's directory
         self.words = ["--machines", "new.txt", "--yes"]
-        self._call_others, self._attach_others = laptop.shell.call, laptop.shell.attach
+        self._call_others, self._become_others = laptop.shell.call, laptop.shell.become
         patch(laptop.shell, "call", self._call)
-        patch(laptop.shell, "attach", self._attach)
+        patch(laptop.shell, "attach", self._attach, raising=False)
+        patch(laptop.shell, "become", self._become)
         patch("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: laptop.shell)
         patch("nodeagent.machine.linux.files.LocalFiles", lambda: laptop.directory.files)
         files, exists = laptop.directory.files, laptop.directory.files.exists
@@ -106,22 +106,19 @@ class Site:
             files = map(backup_file, (OLDER_AT, NEWEST_AT, OLDER_AT - DAY_S))
             output.write(next(each for each in files if _digest(each) == arguments[0]))
             return 0
-        if (script, arguments[0]) == (RUN_NODEAGENT, "wait-for-volumes"):
-            return self._wait_for_volumes(self.laptop[machine], arguments[1:], output)
-        return self._attach_others(machine, script, *arguments, **streams)
+        raise AssertionError(script)
 
-    def _wait_for_volumes(self, server: Node, options: tuple[str, ...], output: IO[bytes]) -> int:
-        def say(line: str) -> None:
-            output.write(f"{line}\n".encode())
-
+    def _become(self, server, command):
+        if command[1] != "wait-for-volumes":
+            return self._become_others(server, command)
+        options, lines = command[2:], []
         spec, host = self.cluster.start(is_rehearsal=server.settings.get("rehearsal", False))
         directory = "".join(options).removeprefix("--directory=") or "demo"
         try:
-            waiting.until_cluster_is_restored(spec, host, directory, say)
+            waiting.until_cluster_is_restored(spec, host, directory, lines.append)
         except NodeagentError as error:
-            say(f"nodeagent: {error}")
-            return error.exit_code
-        return 0
+            return RemoteResult(error.exit_code, "\n".join([*lines, f"nodeagent: {error}"]), "")
+        return RemoteResult(0, "\n".join(map(str, lines)), "")
 
 
 def digest_of(taken_at: float) -> str:

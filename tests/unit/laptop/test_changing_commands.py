@@ -24,12 +24,12 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
-from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
+from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.volumes import problems
 from tests.unit.fakes import FakeClock
@@ -73,8 +73,6 @@ def with_work_on_the_nodes(monkeypatch):
     read, change = laptop.shell._read, laptop.shell._change
 
     def read_more(node, script, arguments):
-        if script == RUN_NODEAGENT and arguments == ("backup", "--json"):
-            return "{}"
         if script != survey.INSPECT_SCRIPT:
             return read(node, script, arguments)
         flags = (
@@ -95,11 +93,21 @@ def with_work_on_the_nodes(monkeypatch):
         )
 
     def change_more(node, script, arguments, stdin):
-        if {"--now", "move"}.isdisjoint(arguments) and "--options" not in script:
+        if "--options" not in script:
             return change(node, script, arguments, stdin)
         node.reported["has_worked"] = True
         return 0
 
+    def run_more(node, words, _stdin=b"", run=laptop.shell.run_nodeagent):
+        if list(words) == ["backup", "--json"]:
+            return RemoteResult(0, "{}", "")
+        if {"--now", "move"}.isdisjoint(words):
+            return run(node, words)
+        laptop.shell.begin_change(node, words[0])
+        node.reported["has_worked"] = True
+        return RemoteResult(0, "", "")
+
+    monkeypatch.setattr(laptop.shell, "run_nodeagent", run_more)
     monkeypatch.setattr(laptop.shell, "_read", read_more)
     monkeypatch.setattr(laptop.shell, "_change", change_more)
     return laptop

@@ -6,18 +6,17 @@ import os
 import re
 import shlex
 from pathlib import Path
-from typing import IO, Any
 
 import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop import backup, last_backup, teardown, uninstall
+from nodeagent.laptop import teardown, uninstall
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names
 from tests.unit.laptop import restores
 from tests.unit.laptop.cluster_model import Node
-from tests.unit.laptop.nodes import Killed, Laptop
+from tests.unit.laptop.nodes import Killed, Laptop, Shell
 from tests.unit.laptop.restores import NEWEST_AT, OLDER_AT, backup_file, digest_of
 from tests.unit.laptop.sequences import run_command, use_simulated_adapters
 
@@ -32,31 +31,33 @@ class Site:
         self.laptop = laptop = Laptop(is_secured=True)
         self.copies = {name: {OLDER: backup_file(OLDER_AT)} for name in ("alder", "birch")}
         self.can_back_up = True
-        self._call_others = laptop.shell.call
-        monkeypatch.setattr(laptop.shell, "call", self._call)
-        monkeypatch.setattr(laptop.shell, "attach", self._attach)
+        for name in ("call", "run_nodeagent", "become", "file_names", "file_size"):
+            monkeypatch.setattr(laptop.shell, name, getattr(self, name), raising=False)
         files, names = laptop.directory.files, laptop.directory.files.names
         monkeypatch.setattr(files, "names", lambda at: saved() if at == FOLDER else names(at))
 
-    def _call(self, machine: str, script: str, *arguments: str, **options: Any) -> RemoteResult:
-        own = self.copies.setdefault(machine, {})
-        if script == last_backup.LIST_SCRIPT:
-            return RemoteResult(0, "\n".join(own), "")
-        if script == backup.HAS_FILE:
-            return RemoteResult(int(Path(arguments[0]).name not in own), "", "")
-        if arguments == ("backup", "--now"):
-            if not self.can_back_up:
-                return RemoteResult(6, "", "nodeagent: no leader")
-            own[NEWEST] = backup_file(NEWEST_AT)
-        result = self._call_others(machine, script, *arguments, **options)
+    def call(self, machine, script, *arguments, **options):
+        result = Shell.call(self.laptop.shell, machine, script, *arguments, **options)
         if script == teardown.RESET_SCRIPT:
-            own.clear()
+            self.copies[machine] = {}
         return result
 
-    def _attach(self, machine: str, _script: str, path: str, output: IO[bytes], stdin: None) -> int:
-        assert stdin is None
-        output.write(self.copies[machine][Path(path).name])
-        return 0
+    def run_nodeagent(self, node, words, _stdin=b""):
+        if "--now" in words:
+            if not self.can_back_up:
+                return RemoteResult(6, "", "nodeagent: no leader")
+            self.copies[node.hostname][NEWEST] = backup_file(NEWEST_AT)
+        return Shell.run_nodeagent(self.laptop.shell, node, words)
+
+    def file_names(self, node, _directory):
+        return list(self.copies.setdefault(node.hostname, {}))
+
+    def file_size(self, node, path):
+        return len(self.copies[node.hostname].get(Path(path).name, b""))
+
+    def become(self, node, command):
+        assert command[0] == "cat"
+        return RemoteResult(0, self.copies[node.hostname][Path(command[1]).name], "")
 
     def uninstall(self) -> list[str]:
         """Return the words of the restore that it prints, after the cluster directory."""
@@ -90,7 +91,7 @@ def test_a_new_backup_is_saved_and_ignored_and_the_printed_command_restores_it(
     assert "backups" in laptop.read(str(Path("demo/.dockerignore").absolute())).split()
 
     Path("demo/machines.txt").write_text(laptop.read("machines.txt"))
-    monkeypatch.delattr(laptop.shell, "attach")
+    monkeypatch.delattr(laptop.shell, "become")
     restores.prepare(laptop, monkeypatch)
     for name in ("alder", "birch", "cedar"):
         laptop[name].is_up = True
