@@ -1,28 +1,22 @@
-"""Plans, adds and checks the pins of services with data, for `adopt` and `recover`."""
+"""Connects shared/volumes/pin_plan.py to a cluster over SSH, for `adopt` and `recover`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 
-from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.laptop.disruption import read_data
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import ShellAccess
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, in_parallel
 from nodeagent.laptop.ssh.swarm_report import read_swarm
-from nodeagent.machine import polling
 from nodeagent.machine.docker import pins_on_node
 from nodeagent.machine.model import Pin
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.volume_records import AnonymousVolume
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage
-from nodeagent.shared.volumes.pin_plan import PinPlan, missing_pins, plan_pins
-
-TIMEOUT_S = 30.0  # the Swarm refuses an update if the object has changed at the same moment
+from nodeagent.shared.volumes.pin_plan import PinPlan, ensure_pins, plan_pins
 
 
 def plan(cluster: ShellAccess, swarm: SwarmListing, machines: Mapping[str, Target]) -> PinPlan:
@@ -51,17 +45,9 @@ def list_swarm(cluster: ShellAccess, manager: Target) -> SwarmListing:
 
 
 def ensure(cluster: ShellAccess, manager: Target, pins: Sequence[Pin], clock: Clock) -> None:
-    """Add those pins that are missing, until the Swarm lists them all; raises HostError."""
-    if not pins:
-        return
-    cause = "the Swarm does not list the constraint"
-    for _ in polling.attempts(clock, interval_s=polling.backoff_s, timeout_s=TIMEOUT_S):
-        try:
-            pins = missing_pins(list_swarm(cluster, manager), pins)
-            if not pins:
-                return
-            script = script_for(pins_on_node.add_pins, list(map(asdict, pins))).encode()
-            cluster.shell.run(manager.ssh, "python3 -", stdin=script, timeout_s=CHANGE_TIMEOUT_S)
-        except HostError as error:
-            cause = error.cause
-    raise HostError("pin", one_line(pins[0].service), one_line(cause), "run this again")
+    node = cluster.shell.node(manager, timeout_s=CHANGE_TIMEOUT_S)
+
+    def add(_swarm: SwarmListing, pin: Pin) -> None:
+        node.call(pins_on_node.add_pin, pin)
+
+    ensure_pins(pins, clock, lambda: list_swarm(cluster, manager), add)

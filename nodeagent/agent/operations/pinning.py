@@ -1,19 +1,16 @@
-"""Plans and adds the pins of services with data, for `adopt` and `recover` on a manager."""
+"""Connects shared/volumes/pin_plan.py to this manager's Engine, for `adopt` and `recover`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from nodeagent.agent.steps.disruption import own_anonymous_volumes, own_shared_storage
-from nodeagent.core.errors import HostError
-from nodeagent.machine import polling
 from nodeagent.machine.model import Pin
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import with_constraints
 from nodeagent.shared.swarm_listing import SwarmListing
-from nodeagent.shared.volumes.pin_plan import PinPlan, missing_pins, plan_pins
-
-TIMEOUT_S = 30.0
+from nodeagent.shared.volumes.pin_plan import PinPlan, ensure_pins, plan_pins
 
 
 def plan(host: Host, swarm: SwarmListing) -> PinPlan:
@@ -25,16 +22,7 @@ def plan(host: Host, swarm: SwarmListing) -> PinPlan:
 
 
 def ensure(host: Host, pins: Sequence[Pin]) -> None:
-    """Add those pins that are missing, until the Swarm lists them all; raises HostError."""
-    refusal = ""
-    for _ in polling.attempts(host.clock, interval_s=polling.backoff_s, timeout_s=TIMEOUT_S):
-        swarm = SwarmListing.read(host)
-        pins = missing_pins(swarm, pins)
-        if not pins:
-            return
-        for pin in pins:
-            refusal = _advance(host, swarm, pin) or refusal
-    raise HostError("pin", pins[0].service, refusal or "the Swarm does not list the constraint")
+    ensure_pins(pins, host.clock, partial(SwarmListing.read, host), partial(_advance, host))
 
 
 def _advance(host: Host, swarm: SwarmListing, pin: Pin) -> str:
@@ -45,7 +33,5 @@ def _advance(host: Host, swarm: SwarmListing, pin: Pin) -> str:
     if unlabelled:
         return ""
     service = swarm.by_name[pin.service]
-    spec = with_constraints(service, [*service.template.constraints, pin.constraint])
-    if pin.limit:
-        spec["TaskTemplate"]["Placement"]["MaxReplicas"] = pin.limit
+    spec = with_constraints(service, [*service.template.constraints, pin.constraint], pin.limit)
     return host.engine.swarm_update_service(service, spec)

@@ -3,26 +3,19 @@
 It runs there: see machine/ssh/calls.py.
 """
 
-from typing import Any
-
 from nodeagent.machine.docker.engine_requests import ask_engine
+from nodeagent.machine.model import Pin
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
 
 
-def add_pins(pins: "list[dict[str, Any]]") -> "dict[str, Any]":
-    """Apply these `Pin`s. The labels come first, or the Swarm would stop the tasks."""
-    for pin in pins:
-        for node_id in pin["unlabelled_ids"]:
-            node = ask_engine(f"/nodes/{node_id}")
-            node["Spec"]["Labels"] = {**(node["Spec"].get("Labels") or {}), pin["label"]: "true"}
-            ask_engine(f"/nodes/{node_id}/update?version={node['Version']['Index']}", node["Spec"])
-        path = f"/services/{pin['service_id']}"
-        service = ask_engine(path)
-        template = service["Spec"]["TaskTemplate"]
-        placement = template["Placement"] = template.get("Placement") or {}
-        constraints = placement.get("Constraints") or []
-        if pin["constraint"] not in constraints:
-            placement["Constraints"] = [*constraints, pin["constraint"]]
-            if pin["limit"]:
-                placement["MaxReplicas"] = pin["limit"]
-            ask_engine(f"{path}/update?version={service['Version']['Index']}", service["Spec"])
-    return {}
+def add_pin(pin: Pin) -> None:
+    """Label the nodes, and then update the service."""
+    for node_id in pin.unlabelled_ids:
+        node = ask_engine(f"/nodes/{node_id}")
+        node["Spec"]["Labels"] = {**(node["Spec"].get("Labels") or {}), pin.label: "true"}
+        ask_engine(f"/nodes/{node_id}/update?version={node['Version']['Index']}", node["Spec"])
+    service = SwarmService(ask_engine(f"/services/{pin.service_id}"))
+    constraints = service.template.constraints
+    if pin.constraint not in constraints:
+        spec = with_constraints(service, [*constraints, pin.constraint], pin.limit)
+        ask_engine(f"/services/{service.id}/update?version={service.version}", spec)

@@ -357,9 +357,11 @@ def with_force_update(spec: JsonObject, value: int) -> JsonObject:
     return {**spec, "TaskTemplate": {**nested_object(spec, "TaskTemplate"), "ForceUpdate": value}}
 
 
-def with_constraints(service: SwarmService, constraints: list[str]) -> JsonObject:
-    """Return a service's spec with these placement constraints, and no others."""
+def with_constraints(service: SwarmService, constraints: list[str], limit: int = 0) -> JsonObject:
+    """Return a service's spec with only these constraints, and any new limit of tasks per node."""
     placement = {**nested_object(service.template.data, "Placement"), "Constraints": constraints}
+    if limit:
+        placement["MaxReplicas"] = limit
     return {**service.spec, "TaskTemplate": {**service.template.data, "Placement": placement}}
 
 

@@ -1,16 +1,22 @@
-"""Plans the pins that `adopt` and `recover` add to services with data. It has no side effects.
+"""Plans and adds the pins that `adopt` and `recover` give to services with data.
 
 A pin is met by the nodes on which the service's tasks are, so that none of them restarts. If such a
 node is lost, its task stays pending, and does not start elsewhere on an empty volume.
+
+The callers only supply access to the Swarm: agent/operations/pinning.py on a manager, and
+laptop/pinning.py over SSH.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine import polling
 from nodeagent.machine.model import Pin
+from nodeagent.machine.protocols import Clock
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.backup_volumes import is_pinned
@@ -23,6 +29,7 @@ from nodeagent.shared.volumes.local_data import LocalData, Pinning
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import SharedStorage, local_mounts, tasks_per_node
 
+TIMEOUT_S = 30.0  # the Swarm refuses an update if the object has changed at the same moment
 _DIAGNOSE = "Afterwards, follow the advice of `nodeagent diagnose`."
 
 
@@ -69,6 +76,33 @@ def plan_pins(
     lines += [each.sentence for each in choices if each.pin is None]
     lines += _describe_anonymous(swarm, anonymous)
     return PinPlan(tuple(each.pin for each in choices if each.pin), tuple(map(one_line, lines)))
+
+
+def ensure_pins(
+    planned: Sequence[Pin],
+    clock: Clock,
+    list_swarm: Callable[[], SwarmListing],
+    add: Callable[[SwarmListing, Pin], str | None],
+) -> None:
+    """Add those pins that are missing, until the Swarm lists them all; raises HostError.
+
+    `add` returns the Swarm's refusal, if any. It has to label the nodes before it adds the
+    constraint, or the Swarm would stop the tasks.
+    """
+    if not planned:
+        return
+    cause = "the Swarm does not list the constraint"
+    for _ in polling.attempts(clock, interval_s=polling.backoff_s, timeout_s=TIMEOUT_S):
+        try:
+            swarm = list_swarm()
+            planned = missing_pins(swarm, planned)
+            if not planned:
+                return
+            for pin in planned:
+                cause = add(swarm, pin) or cause
+        except HostError as error:
+            cause = error.cause
+    raise HostError("pin", one_line(planned[0].service), one_line(cause), "run this again")
 
 
 def missing_pins(swarm: SwarmListing, planned: Sequence[Pin]) -> list[Pin]:

@@ -362,7 +362,7 @@ def test_the_data_of_a_lost_server_is_pinned_in_the_log_before_the_swarm_has_a_l
         site.follow_plan()
         assert make_rounds(site.world) == {}
     else:
-        monkeypatch.setattr(site.shell, "run", lambda *_arguments, **_options: "")
+        site.shell.add_pin = lambda *_arguments: None
         with pytest.raises(HostError, match="could not pin db"):
             site.follow_plan()
     [pin] = program.logged_pins

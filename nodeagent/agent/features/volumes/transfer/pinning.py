@@ -57,10 +57,8 @@ def with_pin(service: SwarmService, pin: str, replaced: Collection[str] = ()) ->
     constraints = [each for each in service.template.constraints if each not in replaced]
     if not is_among(pin, constraints):
         constraints.append(pin)
-    spec = with_constraints(service, constraints)
-    if lacks_limit(service) and service.replicas <= 1:
-        spec["TaskTemplate"]["Placement"]["MaxReplicas"] = 1
-    return spec
+    needs_limit = lacks_limit(service) and service.replicas <= 1
+    return with_constraints(service, constraints, limit=int(needs_limit))
 
 
 def refusal_of(records: ClusterRecords, service: SwarmService) -> str:
