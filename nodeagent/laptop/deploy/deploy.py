@@ -22,7 +22,7 @@ from nodeagent.laptop.deploy.apply.retirement import Retirement
 from nodeagent.laptop.deploy.complete.completion import complete
 from nodeagent.laptop.deploy.complete.image_lookup import ImageLookup
 from nodeagent.laptop.deploy.data.directories import mounted_paths
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, involves_data, may_be_unchanged, observe
 from nodeagent.laptop.deploy.plan.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan.plan_output import decisions, plan_lines
@@ -208,7 +208,7 @@ class Deployment:
         return observe(stack, swarm, self.target, self._keys, chosen, self.request.logins)
 
     def _wait_for_restores(
-        self, stack: StackSpecs, planner: VolumePlanner, first: VolumeRestore
+        self, stack: StackSpecs, planner: StackVolumePlanner, first: VolumeRestore
     ) -> None:
         """Return when none is running any more; raises RefusedError after the timeout."""
         work = f"{'move' if first.is_move else 'restore'} of {' and '.join(first.names)}"
@@ -222,8 +222,8 @@ class Deployment:
 
     # -- Planning
 
-    def _planner(self, stack: StackSpecs, seen: Observation) -> VolumePlanner:
-        return VolumePlanner(
+    def _planner(self, stack: StackSpecs, seen: Observation) -> StackVolumePlanner:
+        return StackVolumePlanner(
             stack=stack.name,
             services=[each.service for each in stack.services],
             locations=seen.locations,

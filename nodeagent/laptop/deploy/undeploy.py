@@ -19,7 +19,7 @@ from nodeagent.core.progress import Done
 from nodeagent.laptop.deploy.apply.handover import live_tasks, wait_until_stopped
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.data.switches import lost_by_removal
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, observe_services
 from nodeagent.laptop.deploy.plan.removal_plan import Removal, StackObject, plan_removal
 from nodeagent.laptop.deploy.refusal import unknown_stack_error
@@ -105,7 +105,7 @@ class Undeployment:
         removal = plan_removal(seen, nodes, history, with_volumes=self.with_volumes)
         if removal.is_empty:
             raise unknown_stack_error(self.stack, swarm)
-        planner = VolumePlanner(self.stack, removal.services, locations, self.directory, ())
+        planner = StackVolumePlanner(self.stack, removal.services, locations, self.directory, ())
         for refusal in planner.refuse_unfinished_restores():
             self._refuse(refusal.message, *refusal.advice)
         for service, path, stopped in lost_by_removal(removal.services, swarm.nodes, nodes):

@@ -19,7 +19,7 @@ import pytest
 from nodeagent.agent.features.volumes.transfer import restore_coordinator
 from nodeagent.agent.operations.restore import recording, together, volume_plan
 from nodeagent.agent.operations.restore.restore import RestoreOperation
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.machine.swarm.services import with_constraints
 from nodeagent.shared.backups import holds
 from nodeagent.shared.volumes.locks import DataLock
@@ -481,7 +481,7 @@ SAFEGUARDS: dict[str, Any] = {
         "release_that_never_starts",
         [
             (restore_coordinator, "START_PATIENCE_S", float("inf")),
-            (VolumePlanner, "restores", property(any_restore_blocks)),
+            (StackVolumePlanner, "restores", property(any_restore_blocks)),
         ],
     ),
     "volumes that stay together": (

@@ -88,7 +88,7 @@ class VolumePlan:
 
 
 @frozen_dataclass
-class VolumePlanner:
+class StackVolumePlanner:
     """Plans the deployment of one stack."""
 
     stack: str

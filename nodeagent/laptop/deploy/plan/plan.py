@@ -10,7 +10,7 @@ from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
 from nodeagent.laptop.deploy.complete import images
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlan, VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner, VolumePlan
 from nodeagent.laptop.deploy.observe import Observation
 from nodeagent.laptop.deploy.plan.cluster_limits import refuse_limits
 from nodeagent.laptop.deploy.plan.object_plan import ObjectPlan, plan_objects
@@ -41,7 +41,7 @@ class Plan:
     command: Sequence[str]  # as it was typed
 
 
-def make_plan(stack: StackSpecs, seen: Observation, planner: VolumePlanner) -> Plan:
+def make_plan(stack: StackSpecs, seen: Observation, planner: StackVolumePlanner) -> Plan:
     """Return the plan; raises RefusedError, or SpecError if the files themselves are at fault."""
     volumes = planner.plan()
     refusals = volume_refusals(stack, volumes)
@@ -98,7 +98,7 @@ def volume_refusals(stack: StackSpecs, volumes: VolumePlan) -> list[Refusal]:
     return refusals
 
 
-def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[Refusal]:
+def _refuse_service(change: ServiceChange, planner: StackVolumePlanner) -> Iterator[Refusal]:
     present, wanted = change.present, change.wanted
     if present and present.stack != planner.stack:
         owner = f"belongs to the stack {present.stack}" if present.stack else "is in no stack"
@@ -107,7 +107,7 @@ def _refuse_service(change: ServiceChange, planner: VolumePlanner) -> Iterator[R
 
 
 def _refuse_unknown_digest(
-    change: ServiceChange, image: images.Image, planner: VolumePlanner
+    change: ServiceChange, image: images.Image, planner: StackVolumePlanner
 ) -> Iterator[Refusal]:
     """A node pulls an image that has no digest whenever it starts a task."""
     starts_task = change.restarted or (change.service.replicas and not change.kept)
@@ -121,7 +121,7 @@ def _refuse_unknown_digest(
 
 
 def _refuse_modes(
-    changes: Collection[ServiceChange], volumes: VolumePlan, planner: VolumePlanner
+    changes: Collection[ServiceChange], volumes: VolumePlan, planner: StackVolumePlanner
 ) -> Iterator[Refusal]:
     """The advice comes once, since a deployment is refused until all of them are removed."""
     problems = {}
@@ -197,7 +197,7 @@ def _port_holders(change: ServiceChange, publishers: Publishers) -> list[tuple[S
 
 
 def _refuse_port(
-    change: ServiceChange, other: SwarmService, port: str, planner: VolumePlanner
+    change: ServiceChange, other: SwarmService, port: str, planner: StackVolumePlanner
 ) -> Refusal:
     advice = ["Choose another port, or remove that port from the other service first."]
     if other in planner.left_over:

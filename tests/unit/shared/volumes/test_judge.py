@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.volumes import refuse_to_remove_data
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -101,7 +101,7 @@ def test_a_volume_is_not_lost_while_its_machines_new_entry_awaits_the_label(copi
 def plan(locations, *services, is_pruning=False):
     in_file = [each for each, _ in services]
     stack = in_file[0].stack
-    return VolumePlanner(stack, in_file, locations, DIRECTORY, ["deploy"], is_pruning).plan()
+    return StackVolumePlanner(stack, in_file, locations, DIRECTORY, ["deploy"], is_pruning).plan()
 
 
 DEPLOYMENTS: dict[str, Any] = {

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.json_records import dump
-from nodeagent.laptop.deploy.data.volume_plan import VolumePlanner
+from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -61,7 +61,7 @@ def planner(services, *, label="", copies=(), runs_on="", history=None, drained=
         tasks = [SwarmTask(task | {"Status": {"State": "running"}})]
     locations = Locations(SwarmListing(present, tasks, nodes), KEYS, entries)
     directory = ClusterDirectory(Path("demo"), Mock())
-    return VolumePlanner("site", wanted, locations, directory, ["deploy"])
+    return StackVolumePlanner("site", wanted, locations, directory, ["deploy"])
 
 
 def plan(services, **cluster):
