@@ -51,7 +51,7 @@ from nodeagent.diagnose.services.variables import odd_variables
 from nodeagent.diagnose.swarm.data import read_shared_storage
 from nodeagent.diagnose.use.listeners import STARTUP_S
 from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, SwarmService
-from nodeagent.shared.data_risks import LeftData, describe_mount, find_left_data
+from nodeagent.shared.volumes.data_risks import LeftData, describe_mount, find_left_data
 from nodeagent.shared.volumes.mounts import local_mounts
 
 # -- Logs

@@ -22,7 +22,6 @@ from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups import backup_volumes, restore_advice, status_message
-from nodeagent.shared.data_risks import DataRisk, find_risks
 from nodeagent.shared.disruption import UNEVEN_ADVICE, by_service, describe_stopped
 from nodeagent.shared.findings import (
     DATA_CHECK,
@@ -45,6 +44,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, LocalVolumes, VolumeReport
 from nodeagent.shared.volumes import carry_advice
 from nodeagent.shared.volumes.anonymous import find_written, is_data_of
+from nodeagent.shared.volumes.data_risks import DataRisk, find_risks
 from nodeagent.shared.volumes.local_data import AnonymousData, LocalData
 from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import (

@@ -16,7 +16,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.read.project import Place
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import data_risks
+from nodeagent.shared.volumes import data_risks
 from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, SharedStorage
 
 IMAGE_LABEL = "com.docker.stack.image"  # the image as it is written in the file

@@ -46,7 +46,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared import data_risks, swarm_nodes
+from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import (
     describe_stopped,
     find_anonymous_data,
@@ -71,6 +71,7 @@ from nodeagent.shared.records.drain_records import (
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.swarm_listing import SwarmListing
+from nodeagent.shared.volumes import data_risks
 from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.locks import nodes_in_use
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED, SharedStorage, local_mounts

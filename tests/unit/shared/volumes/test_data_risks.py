@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
-from nodeagent.shared.data_risks import find_risks
+from nodeagent.shared.volumes.data_risks import find_risks
 from nodeagent.shared.volumes.mounts import CONCURRENT_LABEL, NOTHING_SHARED, SharedStorage
 
 START_FIRST = {"UpdateConfig": {"Order": "start-first"}}

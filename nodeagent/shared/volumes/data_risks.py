@@ -1,7 +1,7 @@
 """Finds the services whose data is at risk, or has been left behind. It has no side effects.
 
 `status` and `diagnose` both use it. Whether a service could start on a node without its data is
-decided in disruption.py.
+decided in shared/disruption.py.
 """
 
 from __future__ import annotations
