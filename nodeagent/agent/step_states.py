@@ -23,6 +23,7 @@ from nodeagent.machine.host_wrappers import without_sd_notify
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process.threads import StepCallback
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import restarts
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -54,7 +55,8 @@ def observe_step_states(report: StepCallback) -> None:
         change for change in install.repair_changes(host) if change != EnableUnit(paths.AGENT_UNIT)
     ]
     if changes:
-        progress(cycle.StepResult("install", "due", str(changes[0]), "nodeagent install"))
+        fix = restarts("nodeagent install")
+        progress(cycle.StepResult("install", "due", str(changes[0]), (fix,)))
     spec = node_spec.load(host, may_ask_provider=False)
     cycle.run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
 

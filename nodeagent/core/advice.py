@@ -21,11 +21,17 @@ from typing import Literal, NoReturn
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 Risk = Literal[
+    "read-only",
     "safe",  # it stops nothing and deletes nothing
     "restarts",
     "stops",  # a program or a port that somebody else may need
     "unknown",  # nobody has judged it, or the commands are left to the owner
     "loses-data",
+]
+Form = Literal[
+    "command",  # if it is too long, it is continued with `\`
+    "prose",  # a sentence that leaves the commands to the owner
+    "verbatim",  # 0.7.0 does not say which of these it has sent, so it is never wrapped
 ]
 #: Where a detail goes in `str()`. A terminal gets each on its own line, except a short hint.
 Position = Literal["below", "indented", "inline", "parentheses"]
@@ -40,10 +46,11 @@ class Fix:
 
     command: str
     risk: Risk = "unknown"
-    place: str = ""  # as it follows "on"; "" for the machine that gives the advice
+    place: str | None = ""  # as it follows "on"; "" for the advising machine, None if unknown
     comment: str = ""  # what the owner has to know before typing it
     stops_engine: bool = False  # and its containers, even if only for a restart
     updates_service: bool = False  # so the Swarm restarts tasks that it had given up on
+    form: Form = "command"
 
     def __str__(self) -> str:
         """Return a line that can be pasted into a shell: `COMMAND  # on PLACE, COMMENT`."""
@@ -82,7 +89,7 @@ class Advice:
             replace(
                 fix,
                 command=change(fix.command),
-                place=change(fix.place),
+                place=fix.place and change(fix.place),
                 comment=change(fix.comment),
             )
             for fix in self.commands
@@ -141,10 +148,12 @@ def render(advice: Line, columns: int, indent: str = "") -> list[str]:
 
     lines = []
     for margin, content in _rows(advise(advice), indent):
-        if isinstance(content, Fix):
-            lines += wrap_command(str(content), columns, margin)
+        if isinstance(content, Fix) and content.form != "prose":
+            text = str(content)
+            is_command = content.form == "command"
+            lines += wrap_command(text, columns, margin) if is_command else [margin + text]
             continue
-        for line in (margin + content).split("\n"):
+        for line in f"{margin}{content}".split("\n"):
             depth = len(line) - len(line.lstrip(" "))
             lines += wrap_words(line, columns, " " * depth + _INDENT)
     return lines

@@ -12,8 +12,6 @@ _KEPT_TOGETHER = re.compile(r"`[^`]+`|(?<!\S)--[a-z-]+ [A-Z]+\b")
 _NO_BREAK = "\0"  # stands for a space while textwrap works
 # A word for the shell, or a comment. Quotes within "$(…)" can be nested, so that runs to the last.
 _SHELL_WORD = re.compile(r"""#.*|(?:'[^']*'|"[^"]*\$\(.*"|"(?:\\.|[^"\\])*"|\\.|\S)+""")
-# One of these words outside of quotes and comments shows that advice is a sentence.
-_WORDS_OF_SENTENCES = frozenset(("the", "and", "or", "of", "is", "its", "that", "with"))
 
 
 def wrap_paragraph(message: str, columns: int) -> list[str]:
@@ -63,13 +61,6 @@ def wrap_command(command: str, columns: int, indent: str) -> list[str]:
         else:
             line += f" {word}"
     return [*lines, line]
-
-
-def wrap_advice(advice: str, columns: int, indent: str) -> list[str]:
-    """Return the lines of a fix, which is a command or a sentence."""
-    if _WORDS_OF_SENTENCES.isdisjoint(_SHELL_WORD.findall(advice)):
-        return wrap_command(advice, columns, indent)
-    return _fill_indented(advice, columns, indent, f"{indent}  ")
 
 
 def _fill_indented(text: str, columns: int, first_indent: str, indent: str) -> list[str]:

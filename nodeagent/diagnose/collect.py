@@ -308,9 +308,7 @@ class FactSource(Fact[Value]):
 
     read: Callable[[Context], Value]
     is_slow: bool = False  # it may wait for other machines, or for a disk
-
-
-NO_ANSWER = "no answer within"  # begins the reason for a source that is late
+    is_essential: bool = False  # if slow, it is still waited for: it may explain any other fault
 
 
 def collect(
@@ -337,7 +335,7 @@ def collect(
     pending = {source.name for source in sources}
 
     def wait_for(names: set[str], limit_s: float) -> None:
-        facts.unknown.update(dict.fromkeys(pending & names, f"{NO_ANSWER} {limit_s:g} s"))
+        facts.unknown.update(dict.fromkeys(pending & names, f"no answer within {limit_s:g} s"))
         while pending & names:
             remaining_s = limit_s - (clock()["uptime_s"] - began_s)
             try:
@@ -354,7 +352,8 @@ def collect(
     timeout_factor = context.probes.timeout_factor
     wait_for(set(pending), DEEP_TIMEOUT_S if context.is_deep else TOTAL_TIMEOUT_S * timeout_factor)
     slow = {source.name for source in sources if source.is_slow}
-    if pending & slow and not context.is_deep and not is_enough(facts):
+    lacks_essential = any(source.is_essential and source.name in pending for source in sources)
+    if pending & slow and not context.is_deep and (lacks_essential or not is_enough(facts)):
         wait_for(slow, SLOW_TIMEOUT_S * timeout_factor)
     return facts
 

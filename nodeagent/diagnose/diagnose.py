@@ -21,10 +21,8 @@ from nodeagent.diagnose.advice import (
 )
 from nodeagent.diagnose.baseline.baseline import CHANGES, needs_changes, with_changes
 from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.collect import NO_ANSWER, SPEC, Context, collect
+from nodeagent.diagnose.collect import SPEC, Context, collect
 from nodeagent.diagnose.judge import judge
-from nodeagent.diagnose.network.firewall import DROPPED
-from nodeagent.diagnose.network.packet_size import NARROW_PATHS
 from nodeagent.diagnose.services.connections import TROUBLE
 from nodeagent.diagnose.services.serving import SILENCES
 from nodeagent.diagnose.services.tasks import SERVICES
@@ -46,9 +44,6 @@ def collect_facts(
     """
 
     def is_enough(facts: Facts) -> bool:
-        for source in (DROPPED, NARROW_PATHS):
-            if facts.unknown.get(source.name, "").startswith(NO_ANSWER):
-                return False  # lost packets would be the cause of all that has failed so far
         verdict = diagnose(facts, only=only)
         cause = verdict.root_cause
         lacks_changes = cause is not None and needs_changes(cause) and facts.known(CHANGES) is None

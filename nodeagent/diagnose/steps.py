@@ -13,13 +13,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict, cast
 
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.diagnose.collect import STATUS, TOTAL_TIMEOUT_S, Context, FactSource
 from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.model import JsonObject
-from nodeagent.shared.findings import LAYERS, Advice, CheckPatterns, Facts, Finding, failure, note
-from nodeagent.shared.fixes import Fix, loses_data, restarts, restarts_engine, safe, stops
+from nodeagent.shared.findings import LAYERS, CheckPatterns, Facts, Finding, Remedy, failure, note
+from nodeagent.shared.fixes import (
+    Fix,
+    restarts,
+    worst_risk,
+)
 from nodeagent.shared.reason_codes import ReasonCode
 
 if TYPE_CHECKING:
@@ -62,13 +66,6 @@ STEP_LAYERS = {
 #: Selects results of a step by their reason code, or by the file or directory that is due to be
 #: changed. An empty filter selects all.
 StepFilter = tuple[ReasonCode | Path, ...]
-_RECORD_BY_EFFECT = {
-    "safe": safe,
-    "restarts": restarts,
-    "restarts-engine": restarts_engine,
-    "stops": stops,
-    "loses-data": loses_data,
-}
 _PENDING_STATES = ("changing", "due", "held")  # of a step whose work the agent has yet to do
 
 
@@ -79,7 +76,7 @@ class StepFacts(TypedDict, total=False):
     state: str
     sentence: str
     fix: str
-    fix_effect: str  # a FixEffect; the agent's last status lacks it
+    commands: list[JsonObject]  # `fix` as records; 0.7.0 and the agent's last status lack them
     notice: str
     detail: str
     code: ReasonCode
@@ -167,16 +164,15 @@ def step_finding(
     )
 
 
-def step_advice(step: StepFacts) -> Advice:
+def step_advice(step: StepFacts) -> Remedy:
     """Return a blocked step's advice. If that only shows a daemon's log, it is a `look`."""
-    text, effect = step["fix"], step.get("fix_effect", "")
-    if not text:
-        return Advice()
-    if effect == "shows-log":
-        return Advice(look=(text,))
-    if effect not in _RECORD_BY_EFFECT:
-        return Advice(fix=(Fix(text, "unknown"),))
-    return Advice(fix=(_RECORD_BY_EFFECT[effect](text),))
+    fixes = [json_records.from_json(Fix, each) for each in step.get("commands", ())]
+    if step["fix"] and not fixes:
+        stops_engine = step.get("fix_effect") == "restarts-engine"  # as an agent of 0.7.0 says it
+        fixes = [Fix(step["fix"], stops_engine=stops_engine, form="verbatim")]
+    if worst_risk(fixes) == "read-only":
+        return Remedy(look=tuple(map(str, fixes)))
+    return Remedy(fix=tuple(fixes))
 
 
 def _is_selected(step: StepFacts, step_filter: StepFilter) -> bool:

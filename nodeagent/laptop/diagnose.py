@@ -53,7 +53,16 @@ from nodeagent.shared.findings import (
     join_first,
     matches_any,
 )
-from nodeagent.shared.fixes import LAPTOP, RISK_SENTENCES, Fix, Risk, loses_data, place_in, safe
+from nodeagent.shared.fixes import (
+    LAPTOP,
+    RISK_SENTENCES,
+    Fix,
+    Fixes,
+    Risk,
+    in_words,
+    loses_data,
+    safe,
+)
 from nodeagent.shared.records.recovery_records import laptop_command, restore_command
 from nodeagent.shared.reports.diagnose_report import (
     MAX_SHOWN,
@@ -123,6 +132,7 @@ class _JsonResult(JsonResult):
     risk: str
     code: str = ""
     look: tuple[str, ...] = ()
+    commands: tuple[Any, ...] = ()  # see `_records_by_line`
     service: str
     peer: str = ""
     nodes: tuple[str, ...] = ()
@@ -231,6 +241,25 @@ def _risk_of(entry: _JsonResult) -> Risk:
     return next((risk for risk in RISK_SENTENCES if risk == entry.risk), "unknown")
 
 
+def _records_by_line(commands: Iterable[Any]) -> dict[str, Fix]:
+    """Parse a result's `commands`. Only a line of its `fix` or `look` makes a record count."""
+    records = []
+    for each in commands:
+        with contextlib.suppress(ValueError):  # a later release may have more risks and forms
+            records.append(json_records.from_json(Fix, each))
+    return {str(record): record for record in records}
+
+
+def _to_commands(lines: Iterable[str], entry: _JsonResult, risk: Risk) -> Fixes:
+    """Return the records of these lines. 0.7.0 sends none, and may name a place in a comment."""
+    records = _records_by_line(entry.commands)
+    commands = []
+    for line in lines:
+        unparsed = Fix(line, place=None if "#" in line else "", form="verbatim")
+        commands.append(replace(records.get(line, unparsed), risk=risk))
+    return tuple(commands)
+
+
 def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
     layer = entry.layer if entry.layer in LAYERS else LAYERS[-1]  # a later release may have more
     check = Check(entry.id, layer, description="", judge=lambda _facts: ())
@@ -241,8 +270,8 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
         cause=entry.cause,
         code="not-checked" if entry.code == "not-checked" else "",
         evidence=entry.evidence,
-        fix=tuple(Fix(line, _risk_of(entry)) for line in entry.fix),
-        look=entry.look,
+        fix=_to_commands(entry.fix, entry, _risk_of(entry)),
+        look=_to_commands(entry.look, entry, "read-only"),
         service=entry.service,
         peer=entry.peer,
         nodes=entry.nodes,
@@ -291,6 +320,10 @@ def _limit_result(result: JsonObject, worker: str) -> JsonObject:
         limited |= {"fix": [], "risk": "", "evidence": [*result["evidence"], LEFT_OUT]}
     if "look" in result:
         limited["look"] = list(filter(is_own, result["look"]))
+    records = _records_by_line(result.get("commands", ()))
+    lines = (*limited["fix"], *limited.get("look", ()))
+    kept = [records.get(line, Fix(line, form="verbatim")) for line in lines]
+    limited["commands"] = [json_records.to_json(replace(it, place=it.place or "")) for it in kept]
     return limited
 
 
@@ -512,9 +545,11 @@ def _merge_equal(findings: Iterable[ClusterFinding]) -> list[ClusterFinding]:
     """Merge the findings that have the same check, status, cause and fix."""
     merged: dict[object, ClusterFinding] = {}
     for each in findings:
-        key = (each.check.id, each.status, each.finding.cause, each.finding.fix)
+        finding = each.finding  # its lines are compared, because 0.7.0 sends no records
+        key = (each.check.id, each.status, finding.cause, finding.risk, *map(str, finding.fix))
         first = merged.setdefault(key, each)
-        if not first.is_from_server and first.finding.look != each.finding.look:
+        has_same_look = [*map(str, first.finding.look)] == [*map(str, finding.look)]
+        if not (first.is_from_server or has_same_look):
             first.finding = replace(first.finding, look=())  # it would be shown for both
         if each.machines[0] != first.machines[-1]:  # they come machine by machine
             first.machines += each.machines
@@ -556,9 +591,11 @@ def _ssh_findings(
             fix = [safe(machine.login.command_line("nodeagent diagnose")) for machine in machines]
         elif status == "fail":
             start = "start each machine that is off, at its provider; then try:"
-            fix.insert(0, safe(f"otherwise {start}" if is_quorum_lost else start))
+            fix.insert(0, in_words(f"otherwise {start}" if is_quorum_lost else start, "safe"))
             if not (is_nobody_examined or is_quorum_lost):
-                fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
+                fix.append(
+                    in_words("if one is lost, rebuild it, or give the login of a new one:", "safe")
+                )
                 add = ("nodeagent", "add", directory)
                 fix += [
                     loses_data(shell_command(*add, each.name, each.ssh, "--replace"))
@@ -575,11 +612,14 @@ def _ssh_findings(
 def _lost_quorum_fix(reports: ClusterReports) -> list[Fix]:
     if any(machine.role == "server" for machine in reports.answers):
         return [
-            safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),
+            in_words("the quorum is lost; if the servers are destroyed or rebuilt, run:", "safe"),
             loses_data(laptop_command(reports.directory)),
         ]
     return [
-        safe("no server answers; if all are destroyed or rebuilt, list new machines in a FILE:"),
+        in_words(
+            "no server answers; if all are destroyed or rebuilt, list new machines in a FILE:",
+            "safe",
+        ),
         loses_data(restore_command(reports.directory)),
     ]
 
@@ -766,7 +806,7 @@ def _finding_lines(
         evidence = tuple(f"on {each.names[0]}: {line}" for line in finding.evidence)
         finding = replace(finding, evidence=evidence)
     result = Result(each.check, each.status, finding)
-    if {place_in(str(fix)) for fix in finding.fix} == {LAPTOP}:
+    if {fix.place for fix in finding.fix} == {LAPTOP}:
         return lines_of(result, terminal)
     return lines_of(result, terminal, fix_location=fix_location(each.machines))
 
@@ -836,7 +876,7 @@ def _finding_as_json(each: ClusterFinding) -> JsonObject:
         "confidence": finding.confidence,
         "evidence": list(finding.evidence),
         "fix": [str(fix) for fix in finding.fix],
-        "look": list(finding.look),
+        "look": [str(look) for look in finding.look],
         "service": finding.service,
         "risk": finding.risk if finding.fix else "",
     }

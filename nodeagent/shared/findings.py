@@ -12,7 +12,7 @@ from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
-from nodeagent.shared.fixes import Fixes, Risk, worst_risk
+from nodeagent.shared.fixes import Fix, Fixes, Risk, worst_risk
 from nodeagent.shared.reason_codes import ReasonCode
 
 Severity = Literal["fail", "warn", "info"]
@@ -146,12 +146,12 @@ class Facts(Mapping[str, Any]):
 
 
 @frozen_dataclass
-class Advice:
+class Remedy:
     """What to do about a fault, before it is part of a `Finding`."""
 
     fix: Fixes = ()  # commands that change something
     notes: tuple[str, ...] = ()  # what the owner has to know or to decide before pasting them
-    look: tuple[str, ...] = ()  # commands that change nothing, and show more
+    look: tuple[str | Fix, ...] = ()  # see `Finding.look`
 
 
 @frozen_dataclass
@@ -175,7 +175,7 @@ class Finding:
     code: ReasonCode = ""  # of the step's plan, where a step has caused it; or "not-checked"
     evidence: tuple[str, ...] = ()  # where it shows: file or command, and the value
     fix: Fixes = ()  # commands that change something
-    look: tuple[str, ...] = ()  # commands that change nothing, and show more than the finding does
+    look: tuple[str | Fix, ...] = ()  # commands that only show more; a string is for this node
     service: str = ""  # the Swarm service that it is about, if any
     peer: str = ""  # a service that it cannot reach, or that writes to the same volume
     nodes: tuple[str, ...] = ()  # the nodes that it is about, if not the diagnosed node

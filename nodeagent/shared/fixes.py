@@ -1,7 +1,4 @@
-"""A command that `diagnose` recommends, together with where to run it and what it risks.
-
-The check that gives the advice states all three. Nothing is inferred from the command's text.
-"""
+"""Shorthands for a `Fix` of each risk, and the names of the places where one is run."""
 
 from __future__ import annotations
 
@@ -19,6 +16,7 @@ RISK_SENTENCES: dict[Risk, str] = {
     "stops": "this stops something",
     "restarts": "this restarts something",
     "safe": "",
+    "read-only": "",
 }
 A_SERVER = "a server"
 LAPTOP = "your computer"
@@ -26,6 +24,7 @@ LAPTOP = "your computer"
 
 Fixes = tuple[Fix, ...]
 
+read_only = partial(Fix, risk="read-only")
 safe = partial(Fix, risk="safe")
 restarts = partial(Fix, risk="restarts")
 restarts_engine = partial(Fix, risk="restarts", stops_engine=True)
@@ -33,14 +32,14 @@ stops = partial(Fix, risk="stops")
 loses_data = partial(Fix, risk="loses-data")
 
 
-def with_comment(command: str, place: str, comment: str = "") -> str:
-    """Return a line that can be pasted into a shell: `COMMAND  # on PLACE, COMMENT`."""
-    return str(Fix(command, place=place, comment=comment))
+def in_words(sentence: str, risk: Risk = "unknown", *, stops_engine: bool = False) -> Fix:
+    """Return advice that is to be read, and cannot be pasted."""
+    return Fix(sentence, risk, stops_engine=stops_engine, form="prose")
 
 
-def place_in(line: str) -> str:
-    """Return the place that `with_comment` has written into a line; "" for none."""
-    return line.partition("  # on ")[2].partition(", ")[0]
+def as_commands(look: Iterable[str | Fix]) -> Fixes:
+    """Return the records of a finding's `look`."""
+    return tuple(read_only(each) if isinstance(each, str) else each for each in look)
 
 
 def node_place(name: str) -> str:

@@ -39,6 +39,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import in_words, read_only
 from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
@@ -237,8 +238,7 @@ def diff(spec: NodeSpec, state: MembershipState) -> Plan:
     if state.engine.swarm.state != "inactive":
         return block(
             "this Engine is in a native Swarm, and the cluster's is classic",
-            fix="if nobody needs that one: docker swarm leave --force",
-            effect="loses-data",
+            fix=in_words("if nobody needs that one: docker swarm leave --force", "loses-data"),
         )
     if not state.engine.options.get("cluster-store"):
         return wait("the Engine to keep its networks in Consul")
@@ -360,8 +360,7 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
     last_line = present.last_lines[-1] if present.last_lines else "its log is empty"
     return block(
         f"container {container.name} does not start: {last_line}",
-        fix=f"{consul_config.SYSTEM_DOCKER_COMMAND} logs {container.name}",
-        effect="shows-log",
+        fix=read_only(f"{consul_config.SYSTEM_DOCKER_COMMAND} logs {container.name}"),
         code="container-not-running",
     )
 

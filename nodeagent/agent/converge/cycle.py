@@ -26,7 +26,8 @@ from nodeagent.agent.converge.changes import (
     leaves_consul_alone,
     leaves_daemons_alone,
 )
-from nodeagent.agent.converge.plan import AnyStep, FixEffect, Plan, Step
+from nodeagent.agent.converge.plan import AnyStep, Plan, Step
+from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import (
     Exit,
@@ -39,6 +40,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import Fixes
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.reports.node_status import describe_done, describe_step
 from nodeagent.spec.spec import NodeSpec
@@ -73,8 +75,7 @@ class StepResult:
     name: str
     state: State
     message: str  # depending on the state: what is done, what is waited for, or what failed
-    fix: str = ""  # what the operator can do about a blocked step; one line for each command
-    fix_effect: FixEffect = "unknown"
+    fixes: Fixes = ()  # what the operator can do about a blocked step
     changes: int = 0  # made in this cycle
     is_pending: bool = False  # done, but to be run again soon
     notice: str = ""  # done, and shown in the status line of the whole node
@@ -93,6 +94,10 @@ class StepResult:
         object.__setattr__(self, "notice", single_line(self.notice))
         object.__setattr__(self, "public_wait", single_line(self.public_wait))
 
+    @property
+    def fix(self) -> str:
+        return "\n".join(map(str, self.fixes))
+
     def as_json(self) -> JsonObject:
         """Return the result in the form that `diagnose` reads: see its `StepFacts`."""
         return {
@@ -100,7 +105,7 @@ class StepResult:
             "state": self.state,
             "sentence": self.message,
             "fix": self.fix,
-            "fix_effect": self.fix_effect,
+            "commands": json_records.to_json(self.fixes),
             "notice": self.notice,
             "detail": self.detail,
             "code": self.code,
@@ -355,9 +360,7 @@ def _due_result(step: AnyStep, plan: Plan, due_changes: Sequence[Change]) -> Ste
 
 def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
     if plan.blocked:
-        return StepResult(
-            step.name, "blocked", plan.blocked, plan.fix, plan.fix_effect, code=plan.code
-        )
+        return StepResult(step.name, "blocked", plan.blocked, plan.fixes, code=plan.code)
     if plan.waits_for:
         return StepResult(
             step.name,
@@ -371,7 +374,7 @@ def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
         step.name,
         "done",
         plan.summary,
-        plan.fix,
+        plan.fixes,
         is_pending=plan.is_pending,
         notice=plan.notice,
         detail=plan.detail,

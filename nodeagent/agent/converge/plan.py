@@ -15,19 +15,14 @@ The texts are for people. Where code has to recognise a plan, give it a `code`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, TypeVar
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import Fix, Fixes, in_words
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.spec import NodeSpec
-
-#: The effect of a blocked step's `fix`, for `diagnose`; shared/fixes.py defines the risks. Advice
-#: that leaves the commands to the owner is `unknown`.
-FixEffect = Literal[
-    "shows-log", "safe", "restarts", "restarts-engine", "stops", "unknown", "loses-data"
-]
 
 
 @frozen_dataclass
@@ -38,8 +33,7 @@ class Plan:
     waits_for: str = ""
     public_wait: str = ""  # what other nodes may read in place of `waits_for`
     blocked: str = ""
-    fix: str = ""  # what the operator can do about `blocked`, or about the `notice`
-    fix_effect: FixEffect = "unknown"
+    fixes: Fixes = ()  # what the operator can do about `blocked`, or about the `notice`
     summary: str = ""  # describes the state when nothing is left to do
     is_pending: bool = False  # done on this node but not on others, so it soon runs again
     notice: str = ""  # shown in the status line of the whole node, though the step is done
@@ -48,6 +42,10 @@ class Plan:
     # Set by a step that only waits for another node's answer, and has changed nothing that affects
     # other steps. The step runs again after this time at the earliest, unless there is an event.
     poll_s: float = 0.0
+
+    @property
+    def fix(self) -> str:
+        return "\n".join(map(str, self.fixes))
 
     @property
     def is_done(self) -> bool:
@@ -68,9 +66,12 @@ def wait(awaited: str, *, private: str = "", code: ReasonCode = "", poll_s: floa
     return Plan(waits_for=awaited + private, public_wait=awaited, code=code, poll_s=poll_s)
 
 
-def block(problem: str, *, fix: str, effect: FixEffect = "unknown", code: ReasonCode = "") -> Plan:
-    """Return a plan that blocks the node until an operator has acted; `fix` describes how."""
-    return Plan(blocked=problem, fix=fix, fix_effect=effect, code=code)
+def block(problem: str, *, fix: str | Fix, code: ReasonCode = "") -> Plan:
+    """Return a plan that blocks the node until an operator has acted.
+
+    `fix` describes how. A string is advice in words, whose risk is unknown.
+    """
+    return Plan(blocked=problem, fixes=(in_words(fix) if isinstance(fix, str) else fix,), code=code)
 
 
 def done(

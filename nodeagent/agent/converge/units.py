@@ -16,6 +16,7 @@ from nodeagent.agent.converge.plan import Plan, block, change, wait
 from nodeagent.core.control_characters import shell_command
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import read_only, restarts, safe
 
 
 def observe_unit(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
@@ -52,9 +53,9 @@ def ensure_running(
 def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
     """Return a block if the unit is missing or masked; otherwise None."""
     if unit.load == "masked":
-        return block(f"{name} is masked", fix=unmask_command(name, unit.enabled), effect="safe")
+        return block(f"{name} is masked", fix=safe(unmask_command(name, unit.enabled)))
     if not unit.exists:
-        return block(f"{name} is not installed", fix="nodeagent install", effect="restarts")
+        return block(f"{name} is not installed", fix=restarts("nodeagent install"))
     return None
 
 
@@ -72,6 +73,4 @@ def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | N
     if not unit.has_failed:
         return None
     last_line = f": {journal[-1]}" if journal else ""
-    return block(
-        f"{name} fails{last_line}", fix=shell_command("journalctl", "-u", name), effect="shows-log"
-    )
+    return block(f"{name} fails{last_line}", fix=read_only(shell_command("journalctl", "-u", name)))

@@ -47,6 +47,7 @@ from nodeagent.core.errors import HostError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import restarts
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.encryption_records import TunnelSettings
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -145,7 +146,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
         key = "ports.cluster" if spec.ports.public is None else "ports.public"
         key = key if needs_rules(spec) else "network.encryption"
         key = "a rehearsal" if spec.is_isolated else key
-        return block(f"{key} needs {paths.NFT}", fix="apt-get install nftables", effect="restarts")
+        return block(f"{key} needs {paths.NFT}", fix=restarts("apt-get install nftables"))
     wanted = {**_static_files(), RULES: _rules_file(spec, state)}
     wanted[_DROP_IN] += isolation.ENGINE_CONDITION if spec.is_isolated else ""
     stale = [path for path, text in wanted.items() if state.files[path] != text]

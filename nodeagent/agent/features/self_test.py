@@ -15,6 +15,7 @@ from nodeagent.agent.converge.plan import Plan, Step, done
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import Fix
 from nodeagent.shared.records.self_test_records import FAILED, Conditions, SelfTest
 from nodeagent.spec.spec import NodeSpec
 
@@ -73,7 +74,7 @@ def diff(_spec: NodeSpec, state: SelfTestState) -> Plan:
     cause = f": {recorded.public_cause}" if recorded.public_cause else ""  # workers read the notice
     notice = f"{FAILED}{cause}; `diagnose` has the details"
     plan = done(f"{FAILED}: {recorded.cause}", notice=notice, code="self-test-failed")
-    return replace(plan, fix="\n".join(recorded.fix))
+    return replace(plan, fixes=tuple(map(Fix, recorded.fix)))
 
 
 STEP = Step("containers", requires=("engine", "quorum"), observe=observe, diff=diff, is_vital=False)

@@ -41,6 +41,7 @@ from nodeagent.core.errors import Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Member, Token
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import in_words
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import node_address
@@ -185,9 +186,7 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
     if state.problem:
         delete = shell_command("nodeagent", "consul", "kv", "delete", _published_secrets_key(spec))
         return block(
-            state.problem,
-            fix=f"{delete}, on a server: its own file counts",
-            effect="loses-data",
+            state.problem, fix=in_words(f"{delete}, on a server: its own file counts", "loses-data")
         )
     if state.newer_secrets is not None:
         return change(WriteSecret(paths.SECRETS, state.newer_secrets))

@@ -55,6 +55,7 @@ from nodeagent.machine.consul import responses
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import consul_version
+from nodeagent.shared.fixes import read_only, stops
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import Consul
 from nodeagent.spec.spec import NodeSpec
@@ -271,8 +272,7 @@ def _handle_crash_loop(state: ConsulState, container: ContainerState) -> Plan:
         return change(*state.reload.finish(restart))
     return block(
         f"Consul does not start: {responses.exit_reason(container.last_lines)}",
-        fix=f"{SYSTEM_DOCKER_COMMAND} logs {CONTAINER}",
-        effect="shows-log",
+        fix=read_only(f"{SYSTEM_DOCKER_COMMAND} logs {CONTAINER}"),
     )
 
 
@@ -372,9 +372,7 @@ def _block_on_other_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf
         if spec.consul.runtime != "container":
             stop = f"{SYSTEM_DOCKER_COMMAND} rm -f {CONTAINER}"
         return block(
-            f"Consul still runs under the other consul.runtime: {description}",
-            fix=stop,
-            effect="stops",
+            f"Consul still runs under the other consul.runtime: {description}", fix=stops(stop)
         )
     return block(
         f"another Consul runs here already: {description}",

@@ -34,6 +34,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ConsulSelf, Container, ContainerState, Member, Unit
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared import consul_version
+from nodeagent.shared.fixes import in_words
 from nodeagent.spec.keys import AUTO_JOIN, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
@@ -473,6 +474,7 @@ def restart_consul(spec: NodeSpec, reason: str) -> Change:
 def block_on_full_disk(free_bytes: int) -> Plan:
     return block(
         f"the disk is full: {paths.STATE} has {free_bytes >> 20} MiB left",
-        fix="df -h; then docker image prune, or journalctl --vacuum-size=100M",
-        effect="loses-data",
+        fix=in_words(
+            "df -h; then docker image prune, or journalctl --vacuum-size=100M", "loses-data"
+        ),
     )

@@ -39,6 +39,7 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import in_words, restarts
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -211,8 +212,7 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
             return wait(f"{RESOLVED_UNIT} to start")
         return block(
             f"{RESOLVED_UNIT} does not run, although this machine's programs ask it for names",
-            fix=f"systemctl restart {RESOLVED_UNIT}",
-            effect="restarts",
+            fix=restarts(f"systemctl restart {RESOLVED_UNIT}"),
         )
     if state.drop_in != DROP_IN_TEXT:
         return change(
@@ -226,8 +226,9 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
             return change(RestartUnit(RESOLVED_UNIT, f"{RESOLVED_DROP_IN} changed"))
         return block(
             f"{RESOLVED_UNIT} does not listen on {ADDRESS}, although {RESOLVED_DROP_IN} says so",
-            fix=f"journalctl -u {RESOLVED_UNIT}; then systemctl restart {RESOLVED_UNIT}",
-            effect="restarts",
+            fix=in_words(
+                f"journalctl -u {RESOLVED_UNIT}; then systemctl restart {RESOLVED_UNIT}", "restarts"
+            ),
         )
     if state.invocation_to_restart is not None:
         return change(RemoveFile(paths.RESOLVED_RESTART_PENDING))

@@ -54,6 +54,7 @@ from nodeagent.machine.docker import dockerd
 from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
+from nodeagent.shared.fixes import in_words, restarts, safe
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import STORAGE_OPTIONS, EngineOptionsRecord, Options
@@ -153,7 +154,7 @@ def _merge_options(
         flags=daemon_json.flag_values(flags),
     )
     if refusal:
-        return block(refusal, fix=fix, effect="restarts-engine")
+        return block(refusal, fix=in_words(fix, "restarts", stops_engine=True))
     return merged.options
 
 
@@ -463,9 +464,12 @@ def _start_unit(state: EngineState) -> Plan | None:
             problem = f"{problem}: {reason}"
         return block(
             problem,
-            fix="journalctl -u docker.service, correct the error, then systemctl reset-failed "
-            "docker.service; systemctl restart docker.service",
-            effect="restarts-engine",
+            fix=in_words(
+                "journalctl -u docker.service, correct the error, then systemctl reset-failed "
+                "docker.service; systemctl restart docker.service",
+                "restarts",
+                stops_engine=True,
+            ),
         )
     if state.unit.active == "activating":
         return wait("docker.service to start")  # interrupting that can corrupt its network database
@@ -632,7 +636,7 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
         return _block_on_other_engine(state.other_engine)
     if state.unit.load == "masked":
         fix = units.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
-        return block("docker.service is masked", fix=fix, effect="safe")
+        return block("docker.service is masked", fix=safe(fix))
     if state.has_snap:
         return block(
             "the Docker Engine here is the docker snap, which takes no options from "
@@ -643,14 +647,13 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
     if not state.unit.exists:
         return block(
             "no Docker Engine is installed (there is no docker.service)",
-            fix="apt-get install docker.io",
-            effect="restarts",
+            fix=restarts("apt-get install docker.io"),
         )
     return None
 
 
 def _block_on_other_engine(error: OtherEngineError) -> Plan:
-    return block(error.cause, fix=error.fix, effect="restarts-engine")
+    return block(error.cause, fix=in_words(error.fix, "restarts", stops_engine=True))
 
 
 def _block_if_too_old(state: EngineState) -> Plan | None:
@@ -661,8 +664,7 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
             major, minor = dockerd.MIN_ENGINE_VERSION
             return block(
                 f"Docker Engine {version} is older than {major}.{minor}",
-                fix=UPGRADE_IN_PLACE,
-                effect="restarts",
+                fix=restarts(UPGRADE_IN_PLACE),
             )
     return None
 
@@ -766,9 +768,12 @@ def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
         return block(
             f"data-root is {data_root} in {paths.SPEC}, and that directory has the Swarm "
             "membership of a node, which may be another machine",
-            fix=f"if it is this machine's, set data-root in {paths.DAEMON_JSON} and restart "
-            f"docker.service; if not, move {data_root / 'swarm'} away",
-            effect="restarts-engine",
+            fix=in_words(
+                f"if it is this machine's, set data-root in {paths.DAEMON_JSON} and restart "
+                f"docker.service; if not, move {data_root / 'swarm'} away",
+                "restarts",
+                stops_engine=True,
+            ),
         )
     return None
 

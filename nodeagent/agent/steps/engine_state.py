@@ -23,6 +23,7 @@ from nodeagent.machine.docker.dockerd import NETWORK_DB
 from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.machine.model import DiskMount, EngineInfo, LogSettings, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import restarts_engine
 from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
 from nodeagent.spec.daemon_json import Options
@@ -387,9 +388,10 @@ def plan_network_database_reset(
             "the Engine's network database contains its bridge twice, and it cannot start with "
             "that (moby issue 49291); without that file it can, but your own networks are in it, "
             f"too{names}",
-            fix=f"{shell_command('mv', '-n', db_path, '/root/')}; systemctl restart docker; "
-            "docker network create …",
-            effect="restarts-engine",
+            fix=restarts_engine(
+                f"{shell_command('mv', '-n', db_path, '/root/')}; systemctl restart docker; "
+                "docker network create …"
+            ),
         )
     reason = "the Engine cannot start with it, and it has no networks of yours"
     return change(RenameOutsideSandbox(db_path, _moved_network_database(db_path), reason), restart)

@@ -31,6 +31,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.fixes import in_words, safe
 from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
@@ -353,14 +354,12 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
     if not re.fullmatch(NODE_NAME_PATTERN, state.hostname):
         return block(
             f"the host name {state.hostname!r} cannot name a node: letters, digits and dashes can",
-            fix="hostnamectl set-hostname NAME",
-            effect="safe",
+            fix=safe("hostnamectl set-hostname NAME"),
         )
     if not state.has_machine_id:
         return block(
             f"{paths.MACHINE_ID} is empty",
-            fix="systemd-machine-id-setup, then reboot",
-            effect="restarts",
+            fix=in_words("systemd-machine-id-setup, then reboot", "restarts"),
         )
     missing_disk_plan = mounts.check_missing_disks(state.disks)
     try:

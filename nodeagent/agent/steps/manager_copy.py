@@ -36,6 +36,7 @@ from nodeagent.machine.swarm import raft_snapshots
 from nodeagent.machine.swarm.nodes import DAMAGED_COPY_LABEL, SwarmNode
 from nodeagent.shared import state_transfer, swarm_nodes
 from nodeagent.shared.backups.restore_advice import directory_name
+from nodeagent.shared.fixes import in_words
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.recovery_records import REJOIN_COMMAND, laptop_command
 from nodeagent.spec.spec import NodeSpec
@@ -193,9 +194,9 @@ def _plan_without_leader(spec: NodeSpec, swarm: SwarmInfo, problem: str) -> Plan
         )
     problem += f": {swarm.error}"
     if spec.servers == 1:
-        return block(problem, fix=_restore_advice(spec), effect="restarts-engine")
+        return block(problem, fix=in_words(_restore_advice(spec), "restarts", stops_engine=True))
     fix = f"if the other managers have a quorum: {REJOIN_COMMAND}; otherwise, {recover}"
-    return block(problem, fix=fix, effect="restarts-engine", code="recovery-advised")
+    return block(problem, fix=in_words(fix, "restarts", stops_engine=True), code="recovery-advised")
 
 
 def _block_demotion(
@@ -219,7 +220,7 @@ def _block_demotion(
         return None
     if is_in_memory:
         fix = f"do not restart Docker, and write a new copy from its memory: {REWRITE_COMMAND}"
-        return block(f"{problem}, and the Swarm needs this manager", fix=fix, effect="safe")
+        return block(f"{problem}, and the Swarm needs this manager", fix=in_words(fix, "safe"))
     if is_dispensable:
         absent = " and ".join(node.name for node in others if not node.is_reachable)
         return block(f"{problem}, and the quorum needs this manager", fix=f"start {absent}")

@@ -29,6 +29,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import DiskMount
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import in_words
 
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CONTAINERD_ROOT = Path("/var/lib/containerd")  # where Engine 29 keeps images and layers
@@ -174,8 +175,11 @@ def check_missing_disks(state: DisksState) -> Plan | None:
             return block(
                 f"this node's data was on {disk.disk}; now {current.disk} is mounted at "
                 f"{current.mount_point}, and has none of it",
-                fix=f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}",
-                effect="restarts-engine",
+                fix=in_words(
+                    f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}",
+                    "restarts",
+                    stops_engine=True,
+                ),
             )
     return None
 
@@ -214,8 +218,7 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
         return block(
             "the Engine has started before the disk with its data was mounted, and has created "
             f"containers outside that disk: {names}",
-            fix=f"when their contents are no longer needed: {restart}",
-            effect="restarts",
+            fix=in_words(f"when their contents are no longer needed: {restart}", "restarts"),
         )
     restarts = []
     for unit, mount in state.late_mounts.items():

@@ -31,6 +31,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.pki.certificate import Certificate
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import safe
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import (
     DerivedKeys,
@@ -289,9 +290,7 @@ def diff(spec: NodeSpec, state: SecretsState) -> Plan:
         try:
             own_tokens = NodeTokens.parse(state.node_tokens)
         except (ValueError, TypeError, KeyError, AttributeError):
-            return block(
-                f"{paths.NODE_TOKEN} is damaged", fix=f"rm {paths.NODE_TOKEN}", effect="safe"
-            )
+            return block(f"{paths.NODE_TOKEN} is damaged", fix=safe(f"rm {paths.NODE_TOKEN}"))
     # In Consul's ACLs all servers share one token, and each worker has its own.
     generation = "" if spec.is_server else loaded.keys.generation
     if own_tokens is None or (generation and generation not in own_tokens.tokens):
@@ -514,8 +513,7 @@ def block_until_valid(subject: str, certificate: Certificate, now: float) -> Pla
     hours = (certificate.not_before - now) / 3600
     return block(
         f"{subject} is not valid yet, for another {hours:.1f} hours, by this machine's clock",
-        fix="date; timedatectl set-ntp true",
-        effect="safe",
+        fix=safe("date; timedatectl set-ntp true"),
         code="certificate-invalid",
     )
 

@@ -54,6 +54,7 @@ from nodeagent.core.quantities import DAY_S, majority
 from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared.fixes import in_words, loses_data, safe
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.recovery_records import REJOIN_COMMAND, RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
@@ -160,15 +161,17 @@ def _block_on_other_kind(spec: NodeSpec, chosen: swarm_mode.Mode, agreed: str) -
     delete_key = shell_command("nodeagent", "consul", "kv", "delete", key)
     if agreed not in ("classic", "native"):
         problem = f"Consul's key {key} contains neither classic nor native"
-        return block(problem, fix=delete_key, effect="loses-data")
+        return block(problem, fix=loses_data(delete_key))
     problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
     if chosen.classic_obstacle:
         problem += f": {chosen.classic_obstacle}"
     return block(
         problem,
-        fix=f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "
-        f"{chosen.kind}: {delete_key}",
-        effect="loses-data",
+        fix=in_words(
+            f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "
+            f"{chosen.kind}: {delete_key}",
+            "loses-data",
+        ),
     )
 
 
@@ -207,8 +210,7 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
         get = shell_command("nodeagent", "consul", "kv", "get", record_key)
         return block(
             f"Consul's key {record_key} does not hold a record from nodeagent",
-            fix=f"{get}; if nobody needs it, kv delete",
-            effect="loses-data",
+            fix=in_words(f"{get}; if nobody needs it, kv delete", "loses-data"),
         )
     is_member = record is not None and swarm.cluster_id in ("", record.swarm_id)
     certificates = _plan_certificates(spec, state, swarm) if is_member or spec.is_server else None
@@ -245,9 +247,11 @@ def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo
     if swarm.error:
         problem += f": {swarm.error}"
     if swarm.state == "locked":
-        return block(problem, fix="docker swarm unlock", effect="safe", code="swarm-locked")
+        return block(problem, fix=safe("docker swarm unlock"), code="swarm-locked")
     if swarm.state == "error":
-        return block(problem, fix=_fix_for_failed_start(spec), effect="restarts-engine")
+        return block(
+            problem, fix=in_words(_fix_for_failed_start(spec), "restarts", stops_engine=True)
+        )
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
@@ -503,25 +507,31 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
     if not managers and state.has_set_aside_swarm:
         return block(
             f"Swarm {record.swarm_id} has no manager, and its state is in {paths.RECOVERY_COPIES}",
-            fix=f"on your computer: {laptop_command(spec.cluster)}",
-            effect="restarts-engine",
+            fix=in_words(
+                f"on your computer: {laptop_command(spec.cluster)}", "restarts", stops_engine=True
+            ),
             code="recovery-advised",
         )
     if not managers and state.has_left_state_behind:
         return block(
             f"Swarm {record.swarm_id} has no manager: the Engine has a new data-root, and its "
             f"state is still in {paths.DEFAULT_DATA_ROOT}",
-            fix=f"set data-root back to {paths.DEFAULT_DATA_ROOT}; then {_RESTART_ENGINE}",
-            effect="restarts-engine",
+            fix=in_words(
+                f"set data-root back to {paths.DEFAULT_DATA_ROOT}; then {_RESTART_ENGINE}",
+                "restarts",
+                stops_engine=True,
+            ),
         )
     if not managers and spec.servers == 1:
         restore = shell_command("nodeagent", "restore", spec.cluster, "--machines", "FILE")
         delete = shell_command("nodeagent", "consul", "kv", "delete", keys.state)
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
-            fix=f"to get it back from a backup, on your computer: {restore}; "
-            f"if there is none, to create a new Swarm: {delete}",
-            effect="loses-data",
+            fix=in_words(
+                f"to get it back from a backup, on your computer: {restore}; "
+                f"if there is none, to create a new Swarm: {delete}",
+                "loses-data",
+            ),
         )
     if not managers:
         return wait(_AWAITED_MANAGER)
@@ -658,9 +668,12 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     return block(
         f"this manager's certificate has expired, and {paths.RENEWAL_UNIT} could not renew it: "
         f"{swarm.error}",
-        fix=f"if the other managers have a quorum: {REJOIN_COMMAND}; "
-        f"otherwise, on your computer: {laptop_command(spec.cluster)}",
-        effect="restarts-engine",
+        fix=in_words(
+            f"if the other managers have a quorum: {REJOIN_COMMAND}; "
+            f"otherwise, on your computer: {laptop_command(spec.cluster)}",
+            "restarts",
+            stops_engine=True,
+        ),
         code="recovery-advised",
     )
 
@@ -693,8 +706,7 @@ def _refuse_other_swarm(swarm: SwarmInfo, own_swarm: str, needed_elsewhere: str 
         )
     return block(
         f"this Engine is in another Swarm ({swarm_id}); this cluster {own_swarm}",
-        fix=f"if {condition}: docker swarm leave --force",
-        effect="loses-data",
+        fix=in_words(f"if {condition}: docker swarm leave --force", "loses-data"),
     )
 
 

@@ -48,16 +48,16 @@ from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.consul import responses
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import (
-    Advice,
     Check,
     Facts,
     Finding,
+    Remedy,
     failure,
     post_startup_check,
     warning,
 )
 from nodeagent.shared.firewall import rule_sets
-from nodeagent.shared.fixes import Fix, restarts, safe
+from nodeagent.shared.fixes import A_SERVER, Fix, read_only, restarts, safe
 
 # -- Configuration files
 
@@ -121,7 +121,7 @@ class _DataFault:
 
     pattern: str  # in Consul's log
     cause: str
-    advice: Advice
+    advice: Remedy
     # Consul cannot run with this fault. If it does run, a matching line is a similarly worded ACL
     # error, or comes from an earlier run.
     is_fatal: bool = False
@@ -131,32 +131,32 @@ _DATA_FAULTS = (
     _DataFault(
         f"(?i){error_texts.DISK_FULL}",
         "the disk is full",
-        Advice(look=(f"du -xh -d2 {paths.STATE} | sort -h | tail",)),
+        Remedy(look=(f"du -xh -d2 {paths.STATE} | sort -h | tail",)),
     ),
     _DataFault(
         f"(?i){error_texts.READ_ONLY}",
         "its file system is read-only",
-        Advice(look=(f"findmnt -T {paths.CONSUL_DATA}",)),
+        Remedy(look=(f"findmnt -T {paths.CONSUL_DATA}",)),
     ),
     _DataFault(
-        f"(?i){error_texts.DISK_FAILED}", "the disk fails", Advice(look=("dmesg --level=err,crit",))
+        f"(?i){error_texts.DISK_FAILED}", "the disk fails", Remedy(look=("dmesg --level=err,crit",))
     ),
     _DataFault(
         error_texts.NO_PERMISSION,
         "it has no permission to write",
-        Advice(fix=(safe(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}"),)),
+        Remedy(fix=(safe(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}"),)),
         is_fatal=True,
     ),
     _DataFault(
         "NodeID in .* is invalid",
         "node-id is damaged",
-        Advice(look=(f"cat {paths.CONSUL_DATA}/node-id",)),
+        Remedy(look=(f"cat {paths.CONSUL_DATA}/node-id",)),
     ),
     # Consul recreates it from the key in keys.json, as at its first start.
     _DataFault(
         "configure keyring",
         "local.keyring is damaged",
-        Advice(fix=(safe(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged"),)),
+        Remedy(fix=(safe(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged"),)),
     ),
 )
 
@@ -167,7 +167,7 @@ def _check_data_directory(facts: Facts) -> Iterator[Finding]:
     damage = (facts.known(CONSUL_LOG) or {}).get("damage", "")
     # As in `recover`, a Consul that was stopped has to fail again first.
     if is_consul_down(facts) and (facts.known(CONSUL_STATUS) or {}).get("status") != "inactive":
-        advice = Advice(look=(recover_command(facts),))
+        advice = Remedy(look=(recover_command(facts),))
         faults.insert(0, (damage, "its raft database or snapshot is damaged", advice))
     for message, cause, advice in faults:
         if message and not re.search(rf"bind: |{_TLS_ERROR}", message):
@@ -290,7 +290,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
                 f"iptables -t nat -S: --dport {port} -j DNAT",
                 "the service has to publish another port",
             ),
-            look=(f"{look}  # on a server",),
+            look=(read_only(look, place=A_SERVER),),
             explains=BROKEN_WITHOUT_CONSUL,
         )
     for taken_port in conflicting_ports(facts):

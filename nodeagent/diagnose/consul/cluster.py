@@ -47,11 +47,11 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
-from nodeagent.shared.fixes import LAPTOP, safe, stops
+from nodeagent.shared.fixes import LAPTOP, read_only, safe, stops
 from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.recovery_records import LostServers
 
-DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
+DIAGNOSE_THERE = read_only("nodeagent diagnose", place="each of them")
 
 # -- Conflicting members
 
@@ -181,7 +181,7 @@ def _check_gossip_key(facts: Facts) -> Iterator[Finding]:
     finding = failure(
         cause=cause,
         evidence=evidence_lines(messages[-1], paths.CONSUL_KEYS),
-        look=(f"sha256sum {paths.SECRETS}  # on servers, here and there",),
+        look=(read_only(f"sha256sum {paths.SECRETS}", place="servers", comment="here and there"),),
         explains=BROKEN_WITHOUT_CONSUL,
     )
     yield finding if is_own_key_wrong else warning_if_leader(facts, finding)
@@ -211,7 +211,13 @@ def _check_split(facts: Facts) -> Iterator[Finding]:
             cause=cause,
             evidence=(raft, "GET /v1/agent/members: tag bootstrap"),
             fix=(LEAVE_OTHER_CLUSTER,),
-            look=("docker service ls  # on each of them, to see which one is your cluster's",),
+            look=(
+                read_only(
+                    "docker service ls",
+                    place="each of them",
+                    comment="to see which one is your cluster's",
+                ),
+            ),
             explains=BROKEN_WITHOUT_CONSUL,
         )
     elif consul_has_leader(facts) and voters and outside_raft:
@@ -476,7 +482,7 @@ def _check_elections(facts: Facts) -> Iterator[Finding]:
             continue
         candidate = re.search(rf"from=({IPV4_ADDRESS.pattern})", message)
         name = "this server"
-        look = "top -b -n 1  # is this machine too busy?"
+        look = read_only("top -b -n 1", comment="is this machine too busy?")
         if candidate:
             name = _describe_address(facts, candidate[1])
             look = DIAGNOSE_THERE

@@ -44,7 +44,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Facts, Finding, NotKnownError
-from nodeagent.shared.fixes import LAPTOP, Fix, restarts, with_comment
+from nodeagent.shared.fixes import LAPTOP, Fix, read_only, restarts
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.recovery_records import laptop_command
@@ -747,7 +747,7 @@ def restart_consul_command(facts: Facts) -> Fix:
     return restarts(f"systemctl restart {paths.CONSUL_UNIT}")
 
 
-def recover_command(facts: Facts) -> str:
+def recover_command(facts: Facts) -> Fix:
     """Return the command for a lost quorum, new addresses or a damaged database."""
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
-    return with_comment(f"{laptop_command(cluster)} --plan", LAPTOP)
+    return read_only(f"{laptop_command(cluster)} --plan", place=LAPTOP)

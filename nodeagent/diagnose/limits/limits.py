@@ -44,7 +44,7 @@ from nodeagent.diagnose.limits.counters import (
 from nodeagent.diagnose.services.failures import update_command
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
-from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
+from nodeagent.shared.findings import Check, CheckPatterns, Facts, Finding, Remedy, Severity
 from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, restarts, safe
 
 MAX_CAUSE_LENGTH = 160
@@ -167,7 +167,7 @@ def _severity(usage: Usage) -> Severity:
 
 def _make_finding(usage: Usage) -> Finding:
     severity = _severity(usage)
-    advice = Advice() if severity == "info" else _advise(usage)
+    advice = Remedy() if severity == "info" else _advise(usage)
     evidence = (
         f"{usage.source}: {_format_amount(usage, usage.limit)}",
         f"held by {', '.join(usage.holders)}" if usage.holders else "",
@@ -428,7 +428,7 @@ DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes au
 PORT_REUSE = "net.ipv4.tcp_tw_reuse=1"  # of ports in TIME_WAIT
 
 
-def _advise(usage: Usage) -> Advice:
+def _advise(usage: Usage) -> Remedy:
     """Return how to raise a limit that is reached, both immediately and permanently.
 
     The commands state the new value, so that running them twice does not raise the limit twice.
@@ -443,18 +443,18 @@ def _advise(usage: Usage) -> Advice:
     if usage.kind == "ports":
         return _for_ports(usage)
     if value <= usage.limit:
-        return Advice(
+        return Remedy(
             notes=("this limit cannot be raised: restart the biggest holder, which is leaking",)
         )
     if "." in limit.setting:
-        return Advice(_sysctl_commands(usage.kind, limit.setting, value))
+        return Remedy(_sysctl_commands(usage.kind, limit.setting, value))
     if usage.service:
         return _for_service(usage, value)
     if usage.container:
         return _for_container(usage, value)
     if usage.unit:
-        return Advice(_unit_commands(usage, value))
-    return Advice(notes=("no unit sets this limit: raise it where the cgroup or machine was made",))
+        return Remedy(_unit_commands(usage, value))
+    return Remedy(notes=("no unit sets this limit: raise it where the cgroup or machine was made",))
 
 
 def _set_sysctl(assignment: str) -> Fix:
@@ -497,13 +497,13 @@ def _soft_and_hard(usage: Usage, value: int) -> str:
     return f"{value}:{max(value, usage.hard_limit)}"
 
 
-def _update_service(usage: Usage, *options: str | int) -> Advice:
+def _update_service(usage: Usage, *options: str | int) -> Remedy:
     command = shell_command("docker", "service", "update", "--detach", *options, usage.service)
     update = restarts(command, place=A_SERVER, updates_service=True)
-    return Advice((update,), ("the update replaces its tasks; change its stack file too, if any",))
+    return Remedy((update,), ("the update replaces its tasks; change its stack file too, if any",))
 
 
-def _for_service(usage: Usage, value: int) -> Advice:
+def _for_service(usage: Usage, value: int) -> Remedy:
     if usage.kind == "open-files":
         return _update_service(usage, "--ulimit-add", f"nofile={_soft_and_hard(usage, value)}")
     if usage.kind == "tasks" and usage.has_zombies:
@@ -513,13 +513,13 @@ def _for_service(usage: Usage, value: int) -> Advice:
     return _update_service(usage, "--limit-memory", value)
 
 
-def _until_recreated(command: str, option: str) -> Advice:
-    return Advice(
+def _until_recreated(command: str, option: str) -> Remedy:
+    return Remedy(
         (safe(command),), (f"that lasts until it restarts: create it again with {option}",)
     )
 
 
-def _for_container(usage: Usage, value: int) -> Advice:
+def _for_container(usage: Usage, value: int) -> Remedy:
     name = usage.container
     if usage.kind == "open-files":
         limits = _soft_and_hard(usage, value)
@@ -530,12 +530,12 @@ def _for_container(usage: Usage, value: int) -> Advice:
     if usage.kind == "tasks":
         note = "nothing waits for its processes: create it again with --init"
         command = shell_command("docker", "update", "--pids-limit", value, name)
-        return Advice((safe(command),), (note,) if usage.has_zombies else ())
+        return Remedy((safe(command),), (note,) if usage.has_zombies else ())
     # The Engine refuses a memory limit above the limit for memory plus swap, by default twice it.
     update = safe(
         shell_command("docker", "update", "--memory", value, "--memory-swap", 2 * value, name)
     )
-    return Advice(
+    return Remedy(
         (update, safe(shell_command("docker", "start", name))) if usage.is_down else (update,)
     )
 
@@ -545,7 +545,7 @@ def _container_pid(usage: Usage) -> str:
     return f'"$({inspect})"'
 
 
-def _for_ports(usage: Usage) -> Advice:
+def _for_ports(usage: Usage) -> Remedy:
     first = min(usage.first_port, DEFAULT_FIRST_PORT)
     settings = (f"{LIMITS['ports'].setting}={first} {LAST_PORT}", PORT_REUSE)
     if usage.service:
@@ -554,10 +554,10 @@ def _for_ports(usage: Usage) -> Advice:
         sysctl = shell_command("sysctl", "-w", *settings)
         command = f"nsenter --target {_container_pid(usage)} --net {sysctl}"
         return _until_recreated(command, "--sysctl for both")
-    return Advice(tuple(map(_set_sysctl, settings)), look=("ss -tanp",))
+    return Remedy(tuple(map(_set_sysctl, settings)), look=("ss -tanp",))
 
 
-def _for_file_system(usage: Usage, value: int) -> Advice:
+def _for_file_system(usage: Usage, value: int) -> Remedy:
     is_inodes = usage.kind == "inodes"
     path = usage.host_path or usage.subject
     is_on_host = bool(usage.host_path) or not usage.container
@@ -565,13 +565,13 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     du = shell_command("du", "-ax", measure, "-d2", path)
     look = (f"{du} | sort -h | tail",) if is_on_host else ()
     if not usage.is_tmpfs:
-        return Advice(notes=("delete what is not needed there, or enlarge that disk",), look=look)
+        return Remedy(notes=("delete what is not needed there, or enlarge that disk",), look=look)
     option = f"nr_inodes={value}" if is_inodes else f"size={value}"
     if is_on_host:
         mount_point = shell_command("findmnt", "-fno", "TARGET", "-T", path)
         remount = f'mount -o remount,{option} "$({mount_point})"'
         note = f"that lasts until the next boot: to keep it, set {option} in /etc/fstab"
-        return Advice((safe(remount),), (note,), look)
+        return Remedy((safe(remount),), (note,), look)
     if usage.service and not is_inodes:
         mount = f"type=tmpfs,target={path},tmpfs-size={value}"
         return _update_service(usage, "--mount-add", mount)
@@ -584,14 +584,14 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     return _until_recreated(remount, run_option)
 
 
-def _for_networks(usage: Usage) -> Advice:
+def _for_networks(usage: Usage) -> Remedy:
     if usage.kind == "addresses":
         note = "a network cannot grow: create it again with a larger --subnet that is free"
-        return Advice(
+        return Remedy(
             notes=(note,), look=(shell_command("docker", "network", "inspect", usage.subject),)
         )
     note = "remove networks that are not needed, or add to default-address-pools in engine.options"
-    return Advice(notes=(note,), look=("docker network ls --filter dangling=true", "ip route"))
+    return Remedy(notes=(note,), look=("docker network ls --filter dangling=true", "ip route"))
 
 
 HOST_CHECKS = (

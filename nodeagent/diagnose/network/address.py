@@ -11,7 +11,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.diagnose.collect import IDENTITY, SPEC, Context, FactSource
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
-from nodeagent.shared.fixes import LAPTOP, Fixes, restarts, safe, with_comment
+from nodeagent.shared.fixes import LAPTOP, Fix, Fixes, read_only, restarts, safe
 from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import NoAddress, cluster_address
 
@@ -172,10 +172,10 @@ def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | 
     )
 
 
-def _look_for_new_address(facts: Facts) -> tuple[str, ...]:
+def _look_for_new_address(facts: Facts) -> tuple[str | Fix, ...]:
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
-    return "ip address", with_comment(
-        f"{laptop_command(cluster)} --plan", LAPTOP, "if it has moved"
+    return "ip address", read_only(
+        f"{laptop_command(cluster)} --plan", place=LAPTOP, comment="if it has moved"
     )
 
 

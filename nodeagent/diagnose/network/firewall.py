@@ -104,7 +104,7 @@ def read_sending_tunnel(context: Context) -> TunnelSettings | None:
     return tunnel if tunnel and tunnel.phase in SENDING_PHASES else None
 
 
-DROPPED = FactSource("net.dropped", _probe_firewall, is_slow=True)
+DROPPED = FactSource("net.dropped", _probe_firewall, is_slow=True, is_essential=True)
 
 
 def _packets(context: Context, address: str, peers: Sequence[str]) -> drops.Packets:

@@ -51,7 +51,7 @@ def find_narrow_paths(context: Context) -> list[NarrowPath]:
         return [path for path in pool.map(measure, peers) if path]
 
 
-NARROW_PATHS = FactSource("net.narrow_paths", find_narrow_paths, is_slow=True)
+NARROW_PATHS = FactSource("net.narrow_paths", find_narrow_paths, is_slow=True, is_essential=True)
 
 
 def _check_packet_size(facts: Facts) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.machine.consul.responses import member_status
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
-from nodeagent.shared.fixes import node_place, safe, with_comment
+from nodeagent.shared.fixes import node_place, read_only, safe
 
 T = TypeVar("T")
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
@@ -269,7 +269,7 @@ def _unreachable_server_finding(facts: Facts) -> Finding | None:
         return warning(
             cause=f"the server {server} {problem}",
             evidence=_connection_evidence(peers["asked"], [server]),
-            look=(with_comment("nodeagent diagnose", node_place(server)),),
+            look=(read_only("nodeagent diagnose", place=node_place(server)),),
             confidence="likely",
         )
     return None

@@ -24,7 +24,7 @@ from nodeagent.diagnose.services.trouble import (
     is_thorough,
 )
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
-from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, safe
+from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, read_only, safe
 from nodeagent.shared.volumes.mounts import overlaps_in_updates
 
 _ABOUT_PEERS_SOCKETS = ("refused", "other-network", "other-port", "loopback")
@@ -130,13 +130,13 @@ def _fix(trouble: Trouble) -> Fixes:
     )
 
 
-def _look(trouble: Trouble) -> tuple[str, ...]:
+def _look(trouble: Trouble) -> Fixes:
     name = trouble["client"]
     if trouble["is_service"] and trouble["kind"] == "refused":
         return (on_server(shell_command("nodeagent", "diagnose", name)),)  # it asks the peer's node
     if trouble["is_service"]:
         return (on_server(shell_command("docker", "service", "logs", "--tail", "20", name)),)
-    return (shell_command("docker", "logs", "--tail", "20", name),)
+    return (read_only(shell_command("docker", "logs", "--tail", "20", name)),)
 
 
 # -- Facts

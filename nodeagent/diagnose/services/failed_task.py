@@ -39,7 +39,7 @@ from nodeagent.diagnose.services.task_context import (
 )
 from nodeagent.diagnose.services.variables import odd_variables
 from nodeagent.machine.docker import image_names
-from nodeagent.shared.findings import Advice
+from nodeagent.shared.findings import Remedy
 from nodeagent.shared.fixes import A_SERVER, safe
 
 MAX_VARIABLES = 5
@@ -542,7 +542,7 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
         "a node pulls with the login that --with-registry-auth has stored in the service, and "
         "never with its own: give that option with every deployment",
         note,
-        remedy=Advice(commands),
+        remedy=Remedy(commands),
     )
 
 

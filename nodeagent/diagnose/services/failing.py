@@ -148,7 +148,7 @@ def _without_updates(service: SwarmService, failure: ServiceFailure) -> ServiceF
     repairs = tuple(fix for fix in why.fix if not fix.updates_service)
     if not service.is_swarm_job:  # it is about to be retired, which removes its containers
         updates = [_DEPLOY_AGAIN]
-        why = replace(why, look=tuple(each for each in why.look if "docker ps" not in each))
+        why = replace(why, look=tuple(each for each in why.look if "docker ps" not in each.command))
     explanation = replace(why, fix=repairs, evidence=(*why.evidence, *updates))
     return replace(failure, explanation=explanation)
 

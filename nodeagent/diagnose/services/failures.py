@@ -11,8 +11,8 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.findings import Advice, join_first
-from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, restarts, with_comment
+from nodeagent.shared.findings import Remedy, join_first
+from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, read_only, restarts
 
 MAX_NAMES = 5  # in one sentence
 
@@ -39,7 +39,7 @@ class Explanation:
     nodes: tuple[str, ...] = ()  # the names of those on which it happens
     evidence: tuple[str, ...] = ()
     fix: Fixes = ()  # each has a place
-    look: tuple[str, ...] = ()  # commands that only show more, from `on_server` and `on_node`
+    look: Fixes = ()  # commands that only show more, from `on_server` and `on_node`
     waits_for: str = ""  # a service that it needs and that is down, whose failure comes first
     peer: str = ""  # a running service that it does not reach
 
@@ -63,7 +63,7 @@ class Obstacle:
     kind: str
     cause: str  # a sentence that can stand for the whole Swarm, if no node does better
     detail: str  # to follow the node's name
-    advice: Advice = field(default_factory=Advice)
+    advice: Remedy = field(default_factory=Remedy)
 
 
 def update_command(service: str, *flags: str) -> Fix:
@@ -82,14 +82,13 @@ def rollback_command(service: str) -> Fix:
     return restarts(command, place=A_SERVER, updates_service=True)
 
 
-def on_server(look: str) -> str:
-    """Return a command that only shows something, with the comment that it needs a manager."""
-    return with_comment(look, A_SERVER)
+def on_server(look: str) -> Fix:
+    """Return a command that only shows something, and needs a manager."""
+    return read_only(look, place=A_SERVER)
 
 
-def on_node(node: str, look: str) -> str:
-    """Return such a command with the comment that says on which node to run it."""
-    return with_comment(look, node_place(node))
+def on_node(node: str, look: str) -> Fix:
+    return read_only(look, place=node_place(node))
 
 
 def join_names(names: Iterable[str]) -> str:

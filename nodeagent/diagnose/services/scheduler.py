@@ -36,8 +36,8 @@ from nodeagent.machine.swarm.services import (
     SwarmTask,
 )
 from nodeagent.shared.backups import holds
-from nodeagent.shared.findings import Advice
-from nodeagent.shared.fixes import A_SERVER, Fix, safe
+from nodeagent.shared.findings import Remedy
+from nodeagent.shared.fixes import A_SERVER, Fix, as_commands, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -113,11 +113,11 @@ def _explain_refusals(
     if len(nodes) > MAX_NAMES:
         evidence.append(f"none of the other {len(nodes) - MAX_NAMES} nodes comes closer")
     fix: list[Fix] = []
-    look: list[str] = []
+    look: list[Fix] = []
     for obstacle in obstacles:
         evidence += obstacle.advice.notes
         fix += obstacle.advice.fix
-        look += obstacle.advice.look
+        look += as_commands(obstacle.advice.look)
     return Explanation(
         kind=obstacles[0].kind,
         cause=obstacles[0].cause,
@@ -278,7 +278,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-down" if node.state == "down" else "node-unknown",
             cause=f"it needs node {node.name}, which {detail}",
             detail=detail,
-            advice=Advice(look=(on_node(node.name, "nodeagent diagnose"),)),
+            advice=Remedy(look=(on_node(node.name, "nodeagent diagnose"),)),
         )
     if node.availability != "active":
         detail = "is drained" if node.availability == "drain" else "is paused"
@@ -289,7 +289,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-drained",
             cause=f"it needs node {node.name}, which {detail} and gets no tasks",
             detail=detail,
-            advice=Advice(fix=(safe(shell_command(*command), place=A_SERVER),)),
+            advice=Remedy(fix=(safe(shell_command(*command), place=A_SERVER),)),
         )
 
 
@@ -311,7 +311,7 @@ def _check_platform(service: SwarmService, node: SwarmNode) -> Iterator[Obstacle
         cause=f"its image is for {names or 'an unknown platform'}, "
         f"and {node.name} is {system}/{architecture}",
         detail=f"is {system}/{architecture}",
-        advice=Advice(notes=(note,)),
+        advice=Remedy(notes=(note,)),
     )
 
 
@@ -331,7 +331,7 @@ def _check_plugins(
             kind="plugin-missing",
             cause=f"{node.name} {detail}",
             detail=f"{detail}, only {', '.join(sorted(installed))}",
-            advice=Advice(
+            advice=Remedy(
                 notes=(
                     "install or enable the plugin under that name, or correct the driver's name",
                 ),
@@ -379,7 +379,7 @@ def _check_host_ports(
                 kind="host-port-taken",
                 cause=f"service {name} has its {port} on {node.name}",
                 detail=f"has given {port} to service {name}",
-                advice=Advice(
+                advice=Remedy(
                     notes=("give one of the two services another port, or another node",)
                 ),
             )
@@ -393,11 +393,11 @@ def _check_host_ports(
         )
 
 
-def _advice_on_replicas(service: SwarmService, way_to_share_a_node: str) -> Advice:
+def _advice_on_replicas(service: SwarmService, way_to_share_a_node: str) -> Remedy:
     note = f"scale it down, add nodes, or {way_to_share_a_node}"
     if data := exclusive_data(service):
         note = f"scale it down: two tasks on one node would write to the same {data}"
-    return Advice(notes=(note,))
+    return Remedy(notes=(note,))
 
 
 def _count_nodes(count: int) -> str:
@@ -464,7 +464,7 @@ def _check_resources(
             kind="resources",
             cause=f"it reserves {_format_amount(resource, wanted)}, and {node.name} {detail}",
             detail="; ".join([detail, *shares[:3]]),
-            advice=Advice(notes=(note,)),
+            advice=Remedy(notes=(note,)),
         )
 
 
@@ -494,7 +494,7 @@ def _unmet_constraints(
             kind="constraint",
             cause=cause,
             detail=f"does not meet {constraint.text}: {_describe_value(constraint, node)}",
-            advice=Advice(notes=notes),
+            advice=Remedy(notes=notes),
         )
 
 

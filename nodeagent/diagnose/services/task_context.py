@@ -23,7 +23,7 @@ from nodeagent.diagnose.services.failures import (
 )
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
-from nodeagent.shared.findings import Advice
+from nodeagent.shared.findings import Remedy
 from nodeagent.shared.fixes import Fix, node_place
 from nodeagent.shared.service_state import LONG_RUN_S
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -92,11 +92,11 @@ class TaskContext:
         kind: str,
         cause: str,
         *evidence: str,
-        remedy: Advice | None = None,
+        remedy: Remedy | None = None,
         look: Iterable[str] = (),
     ) -> Explanation:
         """Return an explanation. Empty evidence is left out, and `look` is for the task's node."""
-        remedy = remedy or Advice()
+        remedy = remedy or Remedy()
         nodes = (self._hostname,) if self._hostname else ()
         return Explanation(
             kind=kind,
@@ -146,7 +146,7 @@ class TaskContext:
         keys = {*before, *after}.difference(_HARMLESS_SETTINGS)
         return sorted(key for key in keys if before.get(key) != after.get(key))
 
-    def rollback(self, *settings: str) -> Advice | None:
+    def rollback(self, *settings: str) -> Remedy | None:
         """Return a rollback if it would change one of these settings; with none given, any."""
         changed = [key for key in self.changed_settings() if key in settings or not settings]
         if not self._failed.can_roll_back or not changed:
@@ -154,9 +154,9 @@ class TaskContext:
         if self.service.is_rolled_back or self.service.is_job:  # it would run the old job again
             return None
         note = f"the service's last update has changed: {', '.join(changed)}"
-        return Advice((rollback_command(self.service_name),), (note,))
+        return Remedy((rollback_command(self.service_name),), (note,))
 
-    def update(self, *flags: str) -> Advice | None:
+    def update(self, *flags: str) -> Remedy | None:
         """Return a change of the service's spec, which also replaces tasks that were given up.
 
         Returns None if the task is of another spec, as it is after a rollback.
@@ -171,9 +171,9 @@ class TaskContext:
             notes.append("change the stack's file too, or the next deployment undoes the fix")
         if self.service.running_tasks:
             notes.append("the fix also replaces the tasks that run")
-        return Advice((update_command(self.service_name, *flags),), tuple(notes))
+        return Remedy((update_command(self.service_name, *flags),), tuple(notes))
 
-    def repair_node(self, fix: Fix) -> Advice | None:
+    def repair_node(self, fix: Fix) -> Remedy | None:
         """Return a command for the task's node, and what it takes to start tasks after that."""
         if not self._hostname:
             return None
@@ -182,13 +182,13 @@ class TaskContext:
             note = "its restart policy lets the Swarm give up, so the fix starts the tasks again"
             if self.service.running_tasks:
                 note += ", including those that are running"
-            return Advice((repair, update_command(self.service_name, "--force")), (note,))
+            return Remedy((repair, update_command(self.service_name, "--force")), (note,))
         if self.service.update_state == "paused":
             # Any update resumes a paused one, and this one leaves up-to-date tasks alone.
-            return Advice(
+            return Remedy(
                 (repair, update_command(self.service_name)), ("the fix resumes the paused update",)
             )
-        return Advice((repair,))
+        return Remedy((repair,))
 
 
 def _settings(template: TaskTemplate) -> JsonObject:

@@ -124,7 +124,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             cause=f"service {failed.service} {failed.symptom}: {why.cause}",
             evidence=(*why.evidence, *log_evidence, *age_evidence),
             fix=_fix_for(facts, why),
-            look=tuple(command for command in why.look if command != this_command),
+            look=tuple(command for command in why.look if str(command) != str(this_command)),
             service=failed.service,
             peer=why.peer,
             nodes=tuple(map(short_hostname, why.nodes)),
@@ -166,12 +166,11 @@ def _check_replaced(facts: Facts) -> Iterator[Finding]:
 
 
 def _parse_failure(data: JsonObject) -> ServiceFailure:
-    """In a bundle of 0.3.0, a fix is only its line."""
-    fixes = [
-        {"command": fix, "risk": "unknown"} if isinstance(fix, str) else fix
-        for fix in data["explanation"].get("fix", ())
-    ]
-    explanation = data["explanation"] | {"fix": fixes}
+    """In a bundle of 0.3.0 a fix is only its line, and up to 0.7.0 so is a `look`."""
+    explanation = dict(data["explanation"])
+    for key in ("fix", "look"):
+        commands = explanation.get(key, ())
+        explanation[key] = [{"command": it} if isinstance(it, str) else it for it in commands]
     return json_records.from_json(ServiceFailure, data | {"explanation": explanation})
 
 

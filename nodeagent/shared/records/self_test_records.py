@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from nodeagent.core import json_records
+from nodeagent.core.advice import advise, render
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph
+from nodeagent.core.wrap_text import wrap_paragraph
 
 FAILED = "its containers do not work"
 
@@ -49,6 +50,5 @@ class SelfTest:
             lines += [f"  {line}" for line in wrap_paragraph(one_line(seen), columns - 2)]
         if self.fix:
             lines.append("  To fix it, run as root on that machine:")
-        for command in self.fix:
-            lines += wrap_advice(one_line(command), fix_columns, "    ")
+            lines += render(advise("", *self.fix).map(one_line), fix_columns, "  ")
         return lines

@@ -14,10 +14,11 @@ from dataclasses import replace
 from typing import TypeVar
 
 from nodeagent import __version__
+from nodeagent.core import json_records
+from nodeagent.core.advice import Fix, advise, render
 from nodeagent.core.control_characters import one_line, trusted
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.wrap_text import wrap_advice
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     SCHEMA_VERSION,
@@ -30,7 +31,7 @@ from nodeagent.shared.findings import (
     Verdict,
     join_first,
 )
-from nodeagent.shared.fixes import RISK_SENTENCES, place_in
+from nodeagent.shared.fixes import RISK_SENTENCES, as_commands
 
 Note = TypeVar("Note")
 
@@ -263,11 +264,11 @@ def _detail_lines(result: Result, terminal: Terminal, location: str) -> list[str
         if not _repeats(evidence, finding.cause):
             lines += _evidence_lines(evidence, terminal)
     if finding.fix:
-        lines += _command_lines("fix:", [*map(str, finding.fix)], location, terminal)
-        if finding.risk != "safe":
+        lines += _command_lines("fix:", finding.fix, location, terminal)
+        if RISK_SENTENCES[finding.risk]:
             lines.append(f"{INDENT * 2}({RISK_SENTENCES[finding.risk]})")
     if finding.look:
-        lines += _command_lines("look:", finding.look, location, terminal)
+        lines += _command_lines("look:", as_commands(finding.look), location, terminal)
     return lines
 
 
@@ -287,21 +288,21 @@ def _evidence_lines(evidence: str, terminal: Terminal) -> list[str]:
 
 
 def _command_lines(
-    label: str, commands: Sequence[str], location: str, terminal: Terminal
+    label: str, commands: Sequence[Fix], location: str, terminal: Terminal
 ) -> list[str]:
     """Return the commands below one label, so that they can be copied together.
 
-    `location` does not apply to a command whose comment names another place.
+    `location` does not apply to a command that has another place.
     """
     indent = INDENT * 2
-    elsewhere = [each for each in commands if place_in(each) not in ("", *location.split())]
-    if len(elsewhere) == len(commands):
+    elsewhere = [each for each in commands if each.place not in ("", *location.split())]
+    if len(elsewhere) == len(commands) and all(each.place for each in elsewhere):
         location = ""
     elif elsewhere and location:
         location = f"{location.removesuffix(':')}, unless a comment says otherwise:"
     lines = terminal.wrap(indent + location, indent) if location else []
-    for command in map(one_line, commands):
-        lines += wrap_advice(command, terminal.fix_columns or terminal.columns, indent)
+    advice = advise("", *commands).map(one_line)
+    lines += render(advice, terminal.fix_columns or terminal.columns, indent[2:])
     return [f"{INDENT}{label:5} {lines[0].lstrip()}", *lines[1:]]
 
 
@@ -367,7 +368,8 @@ def _result_as_json(result: Result) -> JsonObject:
         "confidence": finding.confidence if result.finding else "",
         "evidence": list(finding.evidence),
         "fix": [str(fix) for fix in finding.fix],
-        "look": list(finding.look),
+        "look": [str(look) for look in finding.look],
+        "commands": json_records.to_json((*finding.fix, *as_commands(finding.look))),
         "service": finding.service,
         "peer": finding.peer,
         "nodes": list(finding.nodes),
@@ -447,10 +449,8 @@ class ServiceVerdict:
         rows = []
         for row in own["checks"]:
             whole_row = whole_rows.get((row["id"], row["cause"]), row)
-            rows.append(
-                whole_row
-                | {key: row[key] for key in ("status", "reason", "service", "evidence", "look")}
-            )
+            keys = ("status", "reason", "service", "evidence", "look", "commands")
+            rows.append(whole_row | {key: row[key] for key in keys})
         verdict = own["verdict"] | {"sentence": self.headline, "scope": self.scope}
         return node_report | {"verdict": verdict, "checks": rows}
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.tables import row_heads, wrap_row
-from nodeagent.core.wrap_text import wrap_advice, wrap_paragraph
+from nodeagent.core.wrap_text import wrap_paragraph
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Files
@@ -182,9 +182,10 @@ def _step_lines(head: str, step: Step, time: str, columns: int, fix_columns: int
         message = f"waiting for {message}"
     lines = wrap_row(head, message, time, columns)
     if step["fix"] and step["state"] == "done":  # commands, one on each line
+        from nodeagent.core.advice import advise, render
+
         lines.append(f"{' ' * len(head)}fix, as root:")
-        for command in step["fix"].splitlines():
-            lines += wrap_advice(command, fix_columns, " " * 8)
+        lines += render(advise("", *step["fix"].splitlines()), fix_columns, " " * 6)
     elif step["fix"]:
         lines += wrap_row(" " * len(head), f"fix: {step['fix']}", "", fix_columns)
     return lines

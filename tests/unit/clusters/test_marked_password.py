@@ -25,6 +25,7 @@ from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.agent.features.services.registration import Registrar
 from nodeagent.agent.status import HealthReports, catalogue_status_line
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
 from nodeagent.diagnose import diagnose
@@ -371,7 +372,7 @@ def test_the_status_in_the_catalogue_has_no_password(
     server = ready_cluster().machines[SERVER]
     update = Mock()
     monkeypatch.setattr(server.consul, "update_ttl_check", update)
-    result = StepResult("engine", state, f"the Engine: refuses {MARK}", fix=f"remove {MARK}")
+    result = StepResult("engine", state, f"the Engine: refuses {MARK}", (Fix(f"remove {MARK}"),))
     HealthReports(server.host).update_consul(Cycle((result,)))
     assert update.call_args.args[2].startswith(f"{state} at engine")
     assert MARK not in str(update.call_args_list)

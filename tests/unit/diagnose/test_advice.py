@@ -188,7 +188,7 @@ def test_a_look_changes_nothing_and_shows_more_than_the_finding(given: list[Advi
         quoted_commands = {
             line.partition(": ")[0] for line in each.finding.evidence if ": " in line
         }
-        for line in each.finding.look:
+        for line in map(str, each.finding.look):
             if not only_looks(line) or SHOWS_THE_SAME.match(line) or line in quoted_commands:
                 wrong.add((each.check, line))
     assert wrong == set()
@@ -266,7 +266,7 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
         results = diagnose.diagnose(facts, only=only).results
         [finding] = [each.finding for each in results if each.check.id == "eng.iptables"]
         assert finding is not None
-        return tuple(map(str, finding.fix)), finding.look
+        return tuple(map(str, finding.fix)), tuple(map(str, finding.look))
 
     assert advice("eng.iptables") == ((), ("nodeagent diagnose --only 'eng.cfg.*'",))
     assert advice() == ((), ()), "the report has that finding already"
@@ -456,5 +456,5 @@ def test_a_data_root_stays_one_word(lack: dict[str, int]) -> None:
 
     verdict = diagnose.diagnose(facts_of(Case("", "", "", {"host.disks": moved})))
     findings = [result.finding for result in verdict.results if result.finding]
-    [command] = [each for finding in findings for each in finding.look if "disk" in each]
+    [command] = [each for finding in findings for each in map(str, finding.look) if "disk" in each]
     assert root in shlex.split(command)

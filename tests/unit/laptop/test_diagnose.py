@@ -310,6 +310,8 @@ def test_a_workers_word_on_a_service_does_not_count_beside_a_servers(machines: M
         {},
         {"fix": ["reboot  # on server1"], "look": ["ssh server1 reboot", PROMOTE]},
         {"id": "swarm.state", "fix": ["docker node promote worker1"]},
+        {"fix": ["reboot  # on server1"], "commands": [{"command": "reboot", "place": "server1"}]},
+        {"fix": ["true"], "commands": [{"command": "reboot", "place": "server1"}]},
     ],
 )
 def test_a_worker_gives_no_command_for_another_machine(
@@ -357,6 +359,17 @@ def test_a_command_is_to_be_run_in_only_one_place(places: list[str], heading: st
         fix_location=location,
     )
     assert heading in " ".join(" ".join(lines).split())
+
+
+@pytest.mark.parametrize("has_records", [True, False], ids=["this-release", "0.7.0"])
+def test_a_servers_command_for_another_place_is_not_sent_to_it(has_records, machines, capfd):
+    data = json.loads(report_of("none").output)
+    data["checks"][0] |= {"status": "fail", "cause": "a fault", "fix": ["true  # on worker1"]}
+    data["checks"][0]["commands"] = [{"command": "true", "place": "worker1"}] * has_records
+    machines.answers[DIAGNOSE] = printed(data)
+    main(["diagnose", "demo", "--node=server1"])
+    heading = "fix:" if has_records else "unless a comment says otherwise:"
+    assert f"{heading} true # on worker1" in " ".join(capfd.readouterr().out.split())
 
 
 def test_a_workers_check_id_cannot_become_a_command(machines: Machines, capfd: Out) -> None:

@@ -75,6 +75,7 @@ from nodeagent.shared.backups.choice import (
     end_for_volumes,
 )
 from nodeagent.shared.backups.restore_source import check_cluster, newer_keys
+from nodeagent.shared.fixes import in_words, safe
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     BackupIndex,
@@ -545,12 +546,11 @@ def _stale_catalogue_nodes(
 def _swarm_obstacle(state: ClusterRestoreState, swarm: SwarmInfo, swarm_id: str) -> Plan | None:
     """Return a wait or a block unless the Engine is the manager of the restored Swarm."""
     if swarm.state == "locked":
-        return block("the Engine's Swarm is locked", fix="docker swarm unlock", effect="safe")
+        return block("the Engine's Swarm is locked", fix=safe("docker swarm unlock"))
     if not state.has_begun_swarm or swarm.cluster_id not in ("", swarm_id):
         return block(
             f"this Engine is in a Swarm already ({swarm.cluster_id or 'id unknown'})",
-            fix="if nobody needs that one: docker swarm leave --force",
-            effect="loses-data",
+            fix=in_words("if nobody needs that one: docker swarm leave --force", "loses-data"),
         )
     if not any(node.id == swarm.node_id for node in state.swarm_nodes):
         return wait("the restored Swarm to start", private=f": {swarm.error or swarm.state}")

@@ -12,6 +12,7 @@ from nodeagent.agent.converge.changes import Change, WriteFile
 from nodeagent.agent.converge.cycle import MAX_ROUNDS, Cycle, State, StepResult, preview, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
@@ -166,7 +167,7 @@ def test_a_step_that_changes_back_and_forth_is_given_up_for_this_cycle() -> None
 
 
 def result(name: str, state: State, message: str = "so", fix: str = "") -> StepResult:
-    return StepResult(name, state, message, fix)
+    return StepResult(name, state, message, (Fix(fix),) if fix else ())
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from nodeagent.commands.plan import plan_json, plan_text
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.fixes import in_words
 from nodeagent.shared.reports.node_status import read_status, status_line, status_text
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden
@@ -50,8 +51,12 @@ LONG = StepResult(
     "blocked",
     'log-opts max-size is "a-very-long-value-that-nobody-would-write" in /etc/docker/daemon.json '
     'and "10m" by /etc/nodeagent/node.yaml; https://docs.example.com/' + "very-long-path/" * 8,
-    "remove one of the two, in /etc/docker/daemon.json or /etc/nodeagent/node.yaml, and then "
-    "docker -H unix:///run/nodeagent-engine/docker.sock logs consul",
+    (
+        in_words(
+            "remove one of the two, in /etc/docker/daemon.json or /etc/nodeagent/node.yaml, and "
+            "then docker -H unix:///run/nodeagent-engine/docker.sock logs consul",
+        ),
+    ),
 )
 SPEC_WRONG = StepResult(
     "spec",

@@ -17,7 +17,7 @@ def advice(check: str, changes: dict[str, Any]) -> str:
     verdict = diagnose.diagnose(facts_of(Case("", check, "", changes)), only=[check])
     [found] = [result.finding for result in verdict.results if result.check.id == check]
     assert found is not None
-    return "\n".join((*map(str, found.fix), *found.look))
+    return "\n".join(map(str, (*found.fix, *found.look)))
 
 
 def test_only_a_consul_that_has_ended_is_restarted_for_its_new_file() -> None:

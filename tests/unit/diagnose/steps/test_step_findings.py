@@ -11,11 +11,12 @@ from nodeagent.agent.converge.changes import RemoveContainer
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
+from nodeagent.core.json_records import to_json
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import StepFilter, step_findings
 from nodeagent.shared.findings import Check, Facts
-from nodeagent.shared.fixes import Fix, Fixes, restarts_engine
+from nodeagent.shared.fixes import Fix, Fixes, read_only, restarts_engine
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
@@ -64,16 +65,22 @@ def test_a_steps_message_is_the_finding_whatever_its_wording(
 
 
 @pytest.mark.parametrize(
-    ("effect", "fix", "look"),
+    ("more", "fix", "look"),
     [
-        ("shows-log", (), ("advice",)),
-        ("restarts-engine", (restarts_engine("advice"),), ()),
-        ("unknown", (Fix("advice", "unknown"),), ()),
+        ({"commands": [to_json(read_only("advice"))]}, (), ("advice",)),
+        ({"commands": [to_json(restarts_engine("advice"))]}, (restarts_engine("advice"),), ()),
+        ({}, (Fix("advice", "unknown", form="verbatim"),), ()),
+        (
+            {"fix_effect": "restarts-engine"},
+            (Fix("advice", stops_engine=True, form="verbatim"),),
+            (),
+        ),
     ],
+    ids=["shows-log", "restarts-engine", "last-status", "agent-of-0.7.0"],
 )
-def test_a_step_says_what_its_advice_does(effect: str, fix: Fixes, look: tuple[str, ...]) -> None:
+def test_a_step_says_what_its_advice_does(more: dict, fix: Fixes, look: tuple[str, ...]) -> None:
     step = {"name": "consul", "state": "blocked", "sentence": "fails", "fix": "advice", **OTHER}
-    [result] = judge([CHECK], Facts({"steps": [step | {"fix_effect": effect}]}, {})).results
+    [result] = judge([CHECK], Facts({"steps": [step | more]}, {})).results
     assert result.finding is not None
     assert (result.finding.fix, result.finding.look) == (fix, look)
 

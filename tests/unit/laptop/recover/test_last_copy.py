@@ -273,7 +273,9 @@ class Owner:
                 assert COMMAND.search(fix.command) or HARMLESS.match(fix.command), fix
                 place = self.site.world.machines.get(fix.place, machine)
                 self.follow(place, fix.command, has_laptop=True)
-            self.follow(machine, "; ".join((*finding.look, *finding.evidence)), has_laptop=True)
+            self.follow(
+                machine, "; ".join((*map(str, finding.look), *finding.evidence)), has_laptop=True
+            )
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -221,7 +221,7 @@ def test_no_fix_runs_a_job_again_and_no_advice_needs_its_tasks(state):
     why = failure.explanation
     assert not why.fix
     assert why.evidence[-1] == "the next `nodeagent deploy` of its stack runs it again"
-    assert not [each for each in (*why.evidence, *why.look) if "docker " in each]
+    assert not [each for each in (*why.evidence, *why.look) if "docker " in str(each)]
 
 
 @pytest.mark.parametrize("entry", [labelled(JOB_LABEL), service(**ONCE), service(mode=SWARM_JOB)])

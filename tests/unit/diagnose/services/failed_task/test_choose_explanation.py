@@ -337,7 +337,7 @@ def test_an_oom_kill_is_put_down_to_the_memory_limit_or_else_to_the_node() -> No
     assert (
         "--limit-memory 200M" in explain(UNHEALTHY, task_spec=limit, report=killed).fix[0].command
     )
-    assert explain(EXIT_1, report=killed).look[0] == "nodeagent diagnose  # on w1"
+    assert str(explain(EXIT_1, report=killed).look[0]) == "nodeagent diagnose  # on w1"
 
 
 @pytest.mark.parametrize(

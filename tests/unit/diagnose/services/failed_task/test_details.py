@@ -100,7 +100,7 @@ def test_no_text_of_a_workers_report_is_in_a_command_for_another_machine() -> No
     for error in (UNHEALTHY, EXIT_1, NFS, "No such image", "bind: address already in use"):
         found = explain(error, report=forged, node=node)
         elsewhere = [
-            each for each in (*map(str, found.fix), *found.look) if not each.endswith("# on w1")
+            each for each in map(str, (*found.fix, *found.look)) if not each.endswith("# on w1")
         ]
         assert "forged" not in str(elsewhere)
         assert found.evidence[-1].endswith("what the worker w1 reports")
