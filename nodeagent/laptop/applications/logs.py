@@ -33,8 +33,8 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, RETRY_S
-from nodeagent.machine.docker import logs_on_node
-from nodeagent.machine.docker.logs_on_node import LogTime, log_time
+from nodeagent.machine.docker.logs import on_node as logs_on_node
+from nodeagent.machine.docker.logs.on_node import LogTime, log_time
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS
 from nodeagent.machine.ssh.remote_script import script_for

@@ -16,7 +16,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import sessions
-from nodeagent.laptop.applications import one_off_on_node, one_off_spec
+from nodeagent.laptop.applications import one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner, may_run_on
 from nodeagent.laptop.applications.one_off_spec import NodeOffer
 from nodeagent.laptop.deploy.data.directories import mounted_paths
@@ -26,6 +26,7 @@ from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine import polling
+from nodeagent.machine.docker import one_off_on_node
 from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.docker.logins import read_logins
 from nodeagent.machine.model import JsonObject

@@ -20,7 +20,7 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.applications import logs
 from nodeagent.laptop.services import find_manager
-from nodeagent.machine.docker import logs_on_node
+from nodeagent.machine.docker.logs import on_node as logs_on_node
 from nodeagent.machine.standard_streams import raise_if_output_is_closed
 from nodeagent.machine.swarm.services import JOB_RESULT_LABEL
 from nodeagent.shared import jobs

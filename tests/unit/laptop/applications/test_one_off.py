@@ -17,10 +17,11 @@ import pytest
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.json_records import dump
-from nodeagent.laptop.applications import one_off, one_off_on_node, one_off_spec
+from nodeagent.laptop.applications import one_off, one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner
 from nodeagent.laptop.applications.one_off_spec import DIRECTORY, NodeOffer
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.docker import one_off_on_node
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
