@@ -38,6 +38,7 @@ BOOTSTRAP = "3b6f6132"
 VOLUME_BACKUPS = "ac0f0fa5"
 RESTORE = "f5d88bf2"
 DEPLOY = "33563484"
+BIND_MOUNTS = "94270d71"
 
 SETTINGS: dict[str, Any] = {"engine": {"log": {"max_size": "7m"}}}
 STACK = """\
@@ -55,6 +56,23 @@ volumes:
   data: {{labels: {{about: notes}}}}
 secrets:
   word: {{file: ./word}}
+"""
+#: Two directories, one of them with extra slashes, a job that succeeds, and a job that fails.
+SITE = """\
+name: site
+x-box: &box {{image: "{image}", stop_signal: SIGKILL, deploy: {{endpoint_mode: dnsrr}}}}
+services:
+  migrate: {{<<: *box, command: "true"}}
+  web:
+    <<: *box
+    command: sleep 1d
+    volumes: ["/srv/pages:/pages", "/srv//uploads/:/uploads"]
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+  report:
+    <<: *box
+    command: "false"
+    depends_on: [web]
+    deploy: {{endpoint_mode: dnsrr, mode: replicated-job}}
 """
 #: Prints a node's files, without the programs, caches and databases of others.
 LIST_FILES = r"""
@@ -151,6 +169,8 @@ def _use_from_laptop(owner: Owner, commit: str) -> None:
     if _has(commit, DEPLOY):
         server.sh("docker node update --availability pause server1")
         _deploy(owner, release=1)
+        if _has(commit, BIND_MOUNTS):
+            _deploy_site(owner)
         server.sh("docker node update --availability active server1")
     else:
         _deploy_with_docker(server, "node.role==worker")
@@ -177,6 +197,13 @@ def _deploy(owner: Owner, release: int) -> None:
     (owner.laptop.home / "word").write_text("hush", "utf-8")
     (owner.laptop.home / "shop.yaml").write_text(f"name: shop\n{stack}", "utf-8")
     owner.laptop.must("nodeagent deploy demo shop.yaml")
+
+
+def _deploy_site(owner: Owner) -> None:
+    (owner.laptop.home / "site.yaml").write_text(SITE.format(image=cluster.BOX_IMAGE), "utf-8")
+    owner.refused("nodeagent deploy demo site.yaml")
+    script = "echo index >/pages/note; echo photo >/uploads/note"
+    volumes.run_in(owner["worker1"], "site_web", "sh", "-c", script)
 
 
 # -- Copy what it has stored
