@@ -37,7 +37,7 @@ def drain_node(
     node = _node_name(cluster, state, name, may_be_gone=is_back or is_forced)
     if not is_back:
         NodeUses(RemoteConsul(cluster, [server]), is_forced).wait(node, timeout_s)
-    if listed and not (is_back or is_forced):  # 0.6.0 would overlook anonymous volumes
+    if listed and not (is_back or is_forced):  # 0.7.0 overlooks the data of stopped tasks
         _check_data(cluster, server, listed[0])
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:

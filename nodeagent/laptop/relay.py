@@ -9,7 +9,7 @@ from typing import IO
 
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NotConfirmed, RefusedError, own_line
+from nodeagent.core.errors import Exit, HostError, NotConfirmed, own_line
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -20,7 +20,6 @@ from nodeagent.laptop.ssh.cluster import (
     may_have_begun,
     run_command,
 )
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.process.command_output import Producer, copy_output
 from nodeagent.machine.terminal import CHOICES, can_ask
@@ -83,8 +82,6 @@ def run_on_server(
     Raises NotConfirmed if it asks, and there is no terminal here.
     """
     server = _find_server(cluster)
-    if any(word.startswith("--file=") for word in words):
-        _require_restore_option(cluster, server, "KIND/NAME --file")
     options = [f"--directory={cluster.directory.path}", "--yes" if is_confirmed else "--ask"]
     follow = partial(follow_command, cluster, server, subcommand, *options, *words)
     if is_confirmed:
@@ -107,7 +104,6 @@ def run_on_server(
 def download_sender(cluster: RemoteCluster, words: Sequence[str]) -> Producer:
     """Return a command that writes the stream of `restore --download` from a server."""
     server = _find_server(cluster)
-    _require_restore_option(cluster, server, "--download")
     words = ["restore", f"--directory={cluster.directory.path}", *words]
     return lambda output: cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
 
@@ -123,15 +119,3 @@ def _find_server(cluster: RemoteCluster) -> Target:
             "If all are lost, list new machines in a file, and run:" + own_line(command)
         )
         raise
-
-
-def _require_restore_option(cluster: RemoteCluster, server: Target, option: str) -> None:
-    """Raise RefusedError if a server's `restore` lacks this option, as that of 0.6.0 does."""
-    known = cluster.shell.call(
-        server.ssh, RUN_NODEAGENT, "help", "restore", timeout_s=COMMAND_TIMEOUT_S
-    )
-    if known.exit_code != 0 or option not in known.output:
-        upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
-        raise RefusedError(
-            f"{server.name} has an earlier release; upgrade first:" + own_line(upgrade)
-        )

@@ -21,6 +21,7 @@ from nodeagent.laptop.ssh.cluster import (
     first_answer,
     listed_servers,
     query_json,
+    refuse_too_old,
     servers_first,
 )
 from nodeagent.machine.model import JsonObject, short_hostname
@@ -137,14 +138,16 @@ def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterStatus]:
     """Return a server to run a command on, and the cluster as it sees it.
 
     Consul answers on that server. A paused server refuses all changes, so it is returned only if no
-    other server is ready. Raises NoMachineAnswers.
+    other server is ready. Raises NoMachineAnswers, and RefusedError if its release is too old.
     """
     ask = partial(ask_cluster_state, cluster)
     server, state = first_answer(ask, listed_servers(cluster))
     if _has_state(state, server, "paused"):
         ready_servers = [each for each in cluster.servers if _has_state(state, each, "ready")]
         with contextlib.suppress(NoMachineAnswers):
-            return first_answer(ask, ready_servers)
+            server, state = first_answer(ask, ready_servers)
+    if node := state.node_of(server):
+        refuse_too_old(cluster, server.name, node.version)
     return server, state
 
 

@@ -133,9 +133,8 @@ class ClusterTunnels:
                 text = f"{node} and {peer} have no WireGuard handshake on UDP port {port}"
                 return text, "open that port between all nodes in the provider's firewall"
             for peer in sorted(self.alive.intersection(report.unheard_peers)):
-                if self.report(peer).sends_probes:
-                    text = f"packets from {peer} do not reach {node} through the tunnel"
-                    return f"{text} on UDP port {record.vxlan_port}", wireguard.FIREWALL_ADVICE
+                text = f"packets from {peer} do not reach {node} through the tunnel"
+                return f"{text} on UDP port {record.vxlan_port}", wireguard.FIREWALL_ADVICE
         return "", ""
 
 

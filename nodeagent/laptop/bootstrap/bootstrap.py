@@ -76,9 +76,8 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         exit_code = encryption.wait_until_switched(cluster)
     if request.source is not None:
         server, _ = find_server(cluster)
-        # A release from without the command `restore` accepts no options here.
-        options = [] if str(directory.path) == request.name else [f"--directory={directory.path}"]
-        exit_code = follow_command(cluster, server, "wait-for-volumes", *options) or exit_code
+        option = f"--directory={directory.path}"
+        exit_code = follow_command(cluster, server, "wait-for-volumes", option) or exit_code
         if exit_code:  # its advice must be the last thing on the screen
             return exit_code
         containers.check_self_tests(bootstrap.shell, request.targets)

@@ -211,8 +211,7 @@ class Recovery:
     find_release: Callable[[str], Release]
     states: Mapping[Target, NodeState]
     silent: Mapping[Target, str]
-    # Uploaded to nodes that do not know a task, as those of 0.6.0 do not know `survey-copies`.
-    # Those of 0.7.0 get it for `survey-log`, and would otherwise ignore the pins in `lead-swarm`.
+    # Uploaded to nodes of 0.7.0, which lack `survey-log` and would ignore the pins in `lead-swarm`.
     _releases: dict[Target, str] = field(default_factory=dict)
 
     @classmethod

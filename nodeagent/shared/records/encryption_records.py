@@ -39,7 +39,7 @@ class Tunnels:
     vxlan_port: int  # the Swarm's data path port
     generation: int  # of the keys; a rotation increases it
     peers: Mapping[Name, Peer]  # by the node's name
-    probes_new_nodes: bool = False  # a server sends probes; servers of release 0.3.0 do not
+    probes_new_nodes: bool = False  # a server sends probes, and awaits none itself
 
     @classmethod
     def parse(cls, text: str | None) -> Tunnels | None:
@@ -58,8 +58,8 @@ class TunnelReport:
     peer_count: int = 0
     silent_peers: tuple[str, ...] = ()
     problem: str = ""  # why it cannot take part
-    # See agent/features/wireguard.py. Release 0.3.0 has none of these.
-    sends_probes: bool = False
+    # See agent/features/wireguard.py.
+    sends_probes: bool = False  # set by every node; servers of 0.7.0 ignore its probes otherwise
     unheard_peers: tuple[str, ...] = ()  # in the phase `connecting`: their probes have not passed
     awaits_probe: bool = False  # it is new, and no probe has passed
 

@@ -1,6 +1,6 @@
 """`status`, `changes`, `drain`, `update`, `backup` and `logs` with a cluster's directory.
 
-The commands in the tables are those that a node of 0.6.0 takes.
+The commands in the tables are those that a node of the last release takes.
 """
 
 from __future__ import annotations
@@ -174,7 +174,6 @@ def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machi
     machines.swarm = {"nodes": SWARM_NODES}
     machines.answers[sent] = DONE
     machines.answers["backup --json"] = backup_list()
-    machines.answers["help restore"] = golden("help.restore.txt")
     assert main(typed.split()) == Exit.OK
     assert machines.asked_for(sent) == ["server3"]
     machines.answers[sent] = LoginError("log in to", "there", "Connection reset")

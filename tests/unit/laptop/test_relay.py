@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import re
 import shlex
 import stat
 import subprocess
@@ -22,8 +23,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.keyboard import Keyboard
-from tests.unit.laptop.answering_machines import Machines, machines
-from tests.unit.laptop.test_commands_over_ssh import BACKUP
+from tests.unit.laptop.answering_machines import STATUS, Machines, cluster_status, machines
 
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[bytes]
@@ -154,15 +154,14 @@ def test_a_refused_command_reaches_no_machine(
     assert machines.calls == []
 
 
-@pytest.mark.parametrize("words", [["db", "--download", "out"], ["secret/db", "--file", BACKUP]])
-def test_a_restore_option_that_the_server_lacks_gets_one_sentence(
-    words: list[str], machines: Machines, capfd: pytest.CaptureFixture[str]
-) -> None:
-    machines.answers["help restore"] = RemoteResult(0, "usage: nodeagent restore [--plan]", "")
-    assert main(["restore", "demo", *words]) == Exit.BLOCKED
-    assert capfd.readouterr().err == (
-        "nodeagent: server1 has an earlier release; upgrade first: nodeagent push demo --upgrade\n"
-    )
+@pytest.mark.parametrize("line", ["restore demo db --download out", "drain demo worker1"])
+def test_a_server_that_is_too_old_gets_no_command(line, machines, capfd):
+    old = re.sub('"version": "[^"]*"', '"version": "0.5.0"', cluster_status().output)
+    machines.answers[STATUS] = RemoteResult(0, old, "")
+    assert main(line.split()) == Exit.BLOCKED
+    said = " ".join(capfd.readouterr().err.split())
+    assert said.startswith("nodeagent: server1 has nodeagent 0.5.0, which is too old")
+    assert said.endswith("nodeagent push demo --upgrade")
 
 
 @pytest.mark.usefixtures("machines")

@@ -95,7 +95,7 @@ class FailureRecord:
     requests: tuple[ReportRequest, ...] = ()
     #: For each failing service, digests of what has been written about it: see publish.py.
     published: Mapping[Name, tuple[Name, ...]] = field(default_factory=dict)
-    # If not, it quotes errors, as in an old backup. Servers of 0.6.0 rewrite a record without it.
+    # If not, it quotes errors, as in an old backup. Servers of 0.7.0 rewrite a record without it.
     has_only_names: bool = False
 
     def dump(self) -> str:

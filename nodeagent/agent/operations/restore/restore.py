@@ -241,16 +241,13 @@ class RestoreOperation:
 
     def _plan_rest(self, planner: VolumePlanner) -> RestorePlan:
         """Plan whatever an earlier run of the same command has left undone."""
-        wanted = planner.not_begun()
-        rest = self._plan_volumes(planner, wanted) if wanted else RestorePlan(planner, ())
         running = [each for each in planner.begun if each.is_running]
-        ended = {each.id: each for each in (*planner.superseded(running), *rest.ended)}
-        return replace(
-            rest,
-            lines=["This restore has already started, and is resumed.", *rest.lines],
-            ended=list(ended.values()),
+        return RestorePlan(
+            planner,
+            ["This restore has already started, and is resumed."],
+            ended=planner.superseded(running),
             begun=planner.begun,
-            moves=[*rest.moves, *filter(planner.leaves_node, running)],
+            moves=list(filter(planner.leaves_node, running)),
         )
 
     def _plan_volumes(self, planner: VolumePlanner, wanted: Sequence[VolumeRestore]) -> RestorePlan:

@@ -157,17 +157,6 @@ class VolumePlanner:
         found = companions.with_companions(locations, services)
         return [e for e in found if any(map(locations.is_unreachable, locations.volumes_of(e)))]
 
-    def not_begun(self) -> list[VolumeRestore]:
-        """Return what `begun` lacks. Release 0.5.0 could be killed between two of its records."""
-        begun = self.begun
-        if begun[0].batch == _batch_id(begun[0].at, begun):
-            return []
-        return [
-            restore
-            for restore in self.wanted()
-            if not any(self._replaces(restore, each) for each in begun)
-        ]
-
     def _volumes_restored_together(
         self, place: VolumeRestore, subjects: set[str]
     ) -> tuple[WantedVolume, ...]:
@@ -445,7 +434,7 @@ class VolumePlanner:
             id=backup_volumes.new_id(self.now, restore.node, restore.names),
             services=tuple(service.name for service in services),
             state="downloading",
-            batch=_batch_id(self.now, batch),
+            batch=backup_volumes.new_id(self.now, sorted(each.names for each in batch)),
             is_awaited=is_new or is_held or any(each.is_awaited for each in unfinished),
             keeps_existing=is_kept,
             other_nodes={each.name: self._other_nodes(each, restore) for each in services},
@@ -614,10 +603,6 @@ def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) 
 
 def _are_single(services: Sequence[SwarmService]) -> bool:
     return all(map(backup_volumes.is_single, services))
-
-
-def _batch_id(at: float, restores: Sequence[VolumeRestore]) -> str:
-    return backup_volumes.new_id(at, sorted(each.names for each in restores))
 
 
 def _node_of(repository: str) -> str:

@@ -78,12 +78,9 @@ def test_nothing_is_switched_without_a_handshake_unless_that_node_is_down() -> N
     assert settled(replace(cluster, alive=cluster.alive - {"worker2"})).phase == "on"
 
 
-@pytest.mark.parametrize(("sends_probes", "phase"), [(True, "connecting"), (False, "on")])
-def test_nothing_is_switched_until_the_probes_pass_of_each_release_that_sends_them(
-    sends_probes: bool, phase: str
-) -> None:
+def test_nothing_is_switched_until_the_probes_pass() -> None:
     cluster = reporting(new_cluster(), "worker1", unheard_peers=("worker2",))
-    assert settled(reporting(cluster, "worker2", sends_probes=sends_probes)).phase == phase
+    assert settled(cluster).phase == "connecting"
 
 
 def test_a_worker_can_neither_turn_it_off_nor_take_the_key_or_address_of_another() -> None:

@@ -52,16 +52,6 @@ def test_a_stack_is_recorded_at_once(stack):
     assert len(restores(stack)) == len(NAMES)
 
 
-def test_the_same_command_completes_half_a_record_of_the_last_release(stack):
-    kill_once_recorded(stack, RESTORE_STACK)
-    lost = restores(stack)[-1]
-    stack.server.host.consul.transact(Op("delete", KEYS.volume_restore(lost.id)))
-    stack.type(RESTORE_STACK)
-    assert sorted(each.names for each in restores(stack) if each.has_succeeded) == [
-        [name] for name in NAMES
-    ]
-
-
 def test_a_stack_that_one_transaction_cannot_record_is_restored_in_parts(stack, monkeypatch):
     monkeypatch.setattr(recording, "MAX_RECORDS", 1)
     parts = advice_after(stack, RESTORE_STACK)

@@ -214,7 +214,7 @@ def test_the_record_is_bounded_and_has_only_names(
     assert len(json.loads(text)["failures"]) == MAX_FAILURES
     assert len(text) < 40_000
     assert "private" not in text
-    assert json.loads(text)["has_only_names"], "a server of 0.6.0 would rewrite it"
+    assert json.loads(text)["has_only_names"], "a server of 0.7.0 would rewrite it"
 
 
 def test_a_tasks_signature_is_that_of_earlier_releases() -> None:
