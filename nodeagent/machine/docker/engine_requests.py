@@ -4,32 +4,57 @@ from __future__ import annotations
 
 import json
 import socket
-from typing import Any
+from typing import IO, TYPE_CHECKING, Any, cast
 
 from nodeagent.core import paths
 from nodeagent.machine.docker.socket_owner import refuse_other_engine
 from nodeagent.machine.ssh.remote_programs import output_of
 
+if TYPE_CHECKING:
+    from http.client import HTTPConnection
+
 _TIMEOUT_S = 20
+_STREAM_TIMEOUT_S = 15.0  # for the next part of a response
+_STREAM_BUFFER_BYTES = 2**17
 
 
 class EngineRefusal(OSError):
-    def __init__(self: EngineRefusal, status: int, message: object) -> None:
+    def __init__(self, status: int, message: object) -> None:
         # A registry's errors arrive on several lines.
         self.status, self.message = status, " ".join(str(message).split())
         super().__init__(f"the Engine answers {status}: {self.message}")
 
 
-def connect_to_engine(timeout_s: float | None = _TIMEOUT_S) -> Any:
-    """Return an HTTPConnection, or raise OSError."""
+def connect_to_engine(
+    timeout_s: float | None = _TIMEOUT_S, socket_path: str = ""
+) -> HTTPConnection:
+    """Raises OSError. The connection never reconnects, which would start a stopped Engine."""
     import http.client
 
-    refuse_other_engine(paths.ENGINE_SOCKET, timeout_s)
     connection = http.client.HTTPConnection("docker")
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(timeout_s)
-    connection.sock.connect(str(paths.ENGINE_SOCKET))
+    connection.auto_open = 0
+    connection.sock = _connect(socket_path or str(paths.ENGINE_SOCKET), timeout_s)
     return connection
+
+
+def open_engine_response(path: str, *, may_pause: bool = False) -> IO[bytes]:
+    """Return the body of the response to a GET as a file; raises OSError.
+
+    With HTTP/1.1, each line of a log would be a chunk, and http.client is slow to load and to read.
+    """
+    with _connect(str(paths.ENGINE_SOCKET), _STREAM_TIMEOUT_S) as connection:
+        connection.sendall(f"GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n".encode())
+        response = cast(IO[bytes], connection.makefile("rb", _STREAM_BUFFER_BYTES))
+        status = response.readline().split()[1:2]
+        while response.readline().strip():
+            pass
+        if may_pause:
+            connection.settimeout(None)
+    if not status:
+        raise OSError("its Docker Engine does not answer")
+    if status != [b"200"]:
+        raise EngineRefusal(int(status[0]), json.load(response).get("message"))
+    return response
 
 
 def ask_engine(
@@ -82,3 +107,15 @@ def has_autolock(info: dict[str, Any]) -> bool:
     for key in ("Swarm", "Cluster", "Spec", "EncryptionConfig"):
         info = info.get(key) or {}
     return bool(info.get("AutoLockManagers"))
+
+
+def _connect(socket_path: str, timeout_s: float | None) -> socket.socket:
+    refuse_other_engine(socket_path, timeout_s)
+    connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(timeout_s)
+    try:
+        connection.connect(socket_path)
+    except OSError:
+        connection.close()
+        raise
+    return connection

@@ -15,17 +15,16 @@ import contextlib
 import http.client
 import json
 import os
-import socket
 import subprocess
 import threading
 import time
 import urllib.parse
-from pathlib import Path
+from http.client import HTTPConnection
 from typing import Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.socket_owner import refuse_other_engine
+from nodeagent.machine.docker.engine_requests import connect_to_engine
 from nodeagent.machine.probes.protocol import (
     NO_NAME,
     NO_PEER,
@@ -58,28 +57,12 @@ _ERRORS = (OSError, http.client.HTTPException, subprocess.SubprocessError)
 _MALFORMED_RESPONSE = (ValueError, KeyError, TypeError, AttributeError)
 
 
-class _Connection(http.client.HTTPConnection):
-    """A connection that never reconnects, because reconnecting would start a stopped Engine."""
-
-    auto_open = 0
-
-    def __init__(self, path: Path) -> None:
-        super().__init__("localhost")
-        refuse_other_engine(path, CALL_TIMEOUT_S)
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(CALL_TIMEOUT_S)
-        try:
-            self.sock.connect(str(path))
-        except OSError:
-            self.close()
-            raise
-
-    def call(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
-        """Return the status of the response, and its JSON value; {} if it has no body."""
-        text = None if body is None else json.dumps(body)
-        self.request(method, path, text, {"Content-Type": "application/json"})
-        response = self.getresponse()
-        return response.status, _read_body(response)
+def _call(engine: HTTPConnection, method: str, path: str, body: object = None) -> tuple[int, Any]:
+    """Return the status of the response, and its JSON value; {} if it has no body."""
+    text = None if body is None else json.dumps(body)
+    engine.request(method, path, text, {"Content-Type": "application/json"})
+    response = engine.getresponse()
+    return response.status, _read_body(response)
 
 
 def _read_body(response: http.client.HTTPResponse) -> Any:
@@ -116,8 +99,8 @@ class ContainerProbe:
                 return
             self._outcome = ContainerRun(stage="create", is_late=True)
             with (
-                contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as engine,
-                contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as waiter,
+                contextlib.closing(connect_to_engine(CALL_TIMEOUT_S)) as engine,
+                contextlib.closing(connect_to_engine(CALL_TIMEOUT_S)) as waiter,
             ):
                 config = _container_config(unit, self._targets)
                 self._outcome = self._run_container(engine, waiter, config)
@@ -127,10 +110,10 @@ class ContainerProbe:
             self._outcome = HostError("start", "a container", str(error) or type(error).__name__)
 
     def _run_container(
-        self, engine: _Connection, waiter: _Connection, config: object
+        self, engine: HTTPConnection, waiter: HTTPConnection, config: object
     ) -> ContainerRun:
         name = f"nodeagent-probe-{os.urandom(4).hex()}"
-        status, answer = engine.call("POST", f"/containers/create?name={name}", config)
+        status, answer = _call(engine, "POST", f"/containers/create?name={name}", config)
         if status != http.client.CREATED:
             return ContainerRun(stage="create", status=status, error=str(answer["message"]))
         self._outcome = ContainerRun(stage="start", is_late=True)
@@ -138,9 +121,9 @@ class ContainerProbe:
         # response's headers arrive immediately, and its body when the container exits.
         waiter.request("POST", f"/containers/{name}/wait?condition=next-exit")
         with waiter.getresponse() as ending:
-            status, answer = engine.call("POST", f"/containers/{name}/start")
+            status, answer = _call(engine, "POST", f"/containers/{name}/start")
             if status != http.client.NO_CONTENT:
-                engine.call("DELETE", f"/containers/{name}?force=1")  # a refused start leaves it
+                _call(engine, "DELETE", f"/containers/{name}?force=1")  # a refused start leaves it
                 return ContainerRun(stage="start", status=status, error=str(answer["message"]))
             self._outcome = ContainerRun(stage="end", is_late=True)
             return ContainerRun(stage="end", exit_code=int(_read_body(ending)["StatusCode"]))
@@ -193,11 +176,11 @@ def _container_config(engine_unit: str, targets: NetworkTargets | None) -> dict[
     }
 
 
-def _remove_leftovers(engine: _Connection) -> None:
+def _remove_leftovers(engine: HTTPConnection) -> None:
     """Remove the containers of earlier probes, except for probes that are still running."""
     filters = urllib.parse.quote(json.dumps({"label": [PROBE_LABEL]}))
-    _, containers = engine.call("GET", f"/containers/json?all=1&filters={filters}")
+    _, containers = _call(engine, "GET", f"/containers/json?all=1&filters={filters}")
     for container in containers:
         has_owner = os.path.exists(f"/proc/{int(container['Labels'][PROBE_LABEL])}")
         if not has_owner or time.time() - container["Created"] > MAX_AGE_S:
-            engine.call("DELETE", f"/containers/{container['Id']}?force=1")
+            _call(engine, "DELETE", f"/containers/{container['Id']}?force=1")

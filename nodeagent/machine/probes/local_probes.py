@@ -32,7 +32,7 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, without_tokens
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.consul.responses import verify_is_consul
-from nodeagent.machine.docker.socket_owner import refuse_other_engine
+from nodeagent.machine.docker.engine_requests import connect_to_engine
 from nodeagent.machine.linux import boltdb
 from nodeagent.machine.network import port_probe
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
@@ -520,18 +520,16 @@ def _http_get(
 
     The URL is as for `Probes.get`. Raises one of `api_errors.REQUEST_ERRORS`.
     """
-    with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
-        if url.startswith("unix:"):
-            _, socket_path, path = url.split(":", 2)
-            refuse_other_engine(socket_path, timeout_s)
-            connection.sock = socket.socket(socket.AF_UNIX)
-            connection.sock.settimeout(timeout_s)
-            connection.sock.connect(socket_path)
-        else:
-            parts = urlsplit(url)
-            path = url.removeprefix(f"http://{parts.netloc}")
-            address = (parts.hostname, parts.port or http.client.HTTP_PORT)
-            connection.sock = socket.create_connection(address, timeout_s)
+    if url.startswith("unix:"):
+        _, socket_path, path = url.split(":", 2)
+        connection = connect_to_engine(timeout_s, socket_path)
+    else:
+        parts = urlsplit(url)
+        path = url.removeprefix(f"http://{parts.netloc}")
+        address = (parts.hostname, parts.port or http.client.HTTP_PORT)
+        connection = http.client.HTTPConnection("localhost")
+        connection.sock = socket.create_connection(address, timeout_s)
+    with contextlib.closing(connection):
         if _CONSUL_API_URL.match(url):
             verify_is_consul(connection.sock)
         connection.request(
