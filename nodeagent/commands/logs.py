@@ -34,7 +34,6 @@ from nodeagent.machine.process.command_output import Event
 
 UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
 DEFAULT_LINES = 30
-RUN_COMMAND = 'exec "$@"'
 THIS_MACHINE = "this machine"
 
 _BATCH_LINES = 1000
@@ -213,12 +212,14 @@ def _runners(arguments: argparse.Namespace) -> dict[str, Callable[[Sequence[str]
     if arguments.directory is None:
         return {THIS_MACHINE: run_into}
     cluster = open_cluster(arguments.directory)
+    from nodeagent.machine.ssh.remote_node import RemoteNode, copy
+    from nodeagent.machine.ssh.remote_programs import become
+
+    def run_on(node: RemoteNode, command: Sequence[str], output: BinaryIO) -> int:
+        return copy(node.pipe(become, command), output)
+
     machines = cluster.machines if arguments.node is None else [cluster.machine(arguments.node)]
-
-    def attach(login: str, command: Sequence[str], output: BinaryIO) -> int:
-        return cluster.shell.attach(login, RUN_COMMAND, *command, output=output)
-
-    return {machine.name: partial(attach, machine.ssh) for machine in machines}
+    return {machine.name: partial(run_on, cluster.shell.node(machine)) for machine in machines}
 
 
 def _empty_log_notice(arguments: argparse.Namespace) -> str:

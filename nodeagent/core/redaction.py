@@ -22,9 +22,10 @@ from typing import Any
 from nodeagent.core.control_characters import one_line, sanitize
 
 REDACTED = "[redacted]"
+UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"  # as Consul's tokens are
+BASE64_KEY = r"[A-Za-z0-9+/]{43}="  # of 32 bytes
 
 _SWARM_TOKEN = r"SWM(?:TKN|KEY)-1-[0-9a-zA-Z-]+"
-_UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _PASSWORD = r"password|passwd|passphrase|pwd|secret|token|credentials?|api[_-]?key"
 _SECRET_NAME = rf"(?:{_PASSWORD}|pass|key|encrypt)"
 # Its quotes may be escaped, as in the journal.
@@ -74,7 +75,7 @@ _PATTERNS = (
         r"(?<![A-Za-z0-9+/=])(?=[A-Za-z0-9+/]{43}=(?![A-Za-z0-9+/=]))"
         r"(?=[A-Za-z0-9+/]*[A-Z])(?=[A-Za-z0-9+/]*[a-z])(?=[A-Za-z0-9+/]*[0-9+]).{44}",
     ),
-    ("uuid-token", rf"(?i)(?<=token ){_UUID}"),  # of Consul
+    ("uuid-token", rf"(?i)(?<=token ){UUID}"),  # of Consul
 )
 # runc quotes a command that it cannot start, and swarmkit a variable that it cannot expand. The
 # text may have been cut before the closing quote.
@@ -94,11 +95,11 @@ _LOG_PATTERNS = (
     r"""(?![0-9]{1,5}[/?#|,;:'\\)\]>])(?P<secret>[^\s"@]{1,512}(?:@[^\s"@/?|,;\\]{0,64}){0,8})"""
     r"@(?!sha256:)",
     *(
-        rf"{name}{_AFTER_NAME}(?P<secret>{_UUID})"
+        rf"{name}{_AFTER_NAME}(?P<secret>{UUID})"
         for name in ("CONSUL_HTTP_TOKEN", "X-Consul-Token", "SecretID", "token(?<=[?&]token)")
     ),
     *(
-        rf"{name}{_AFTER_NAME}(?P<secret>[A-Za-z0-9+/]{{43}}=)"
+        rf"{name}{_AFTER_NAME}(?P<secret>{BASE64_KEY})"
         for name in ("cluster_key", "gossip_key", "encrypt")
     ),
 )

@@ -1,27 +1,26 @@
 """Reads the logs of a stack or a service from each node, and merges them.
 
 `docker service logs` goes through a manager, which waits forever for a node that is down. Here
-each node has its own SSH session, in which logs_on_node.py reads that node's logs. The lines travel
-in batches, and only a few batches of each task are in memory.
+each node has its own SSH session, in which machine/docker/logs/ reads that node's logs. The lines
+travel in batches, and only a few batches of each task are in memory.
 """
 
 from __future__ import annotations
 
-import base64
 import bisect
 import contextlib
 import heapq
-import io
 import itertools
 import queue
+import sys
 import threading
 import time
 import zlib
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
-from typing import IO, Literal, NamedTuple
+from typing import IO, NamedTuple
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line
@@ -32,25 +31,22 @@ from nodeagent.laptop.applications.selection import Selection, select
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, RETRY_S
-from nodeagent.machine.docker.logs import on_node as logs_on_node
-from nodeagent.machine.docker.logs.on_node import LogTime, log_time
+from nodeagent.laptop.ssh.parallel import RETRY_S
+from nodeagent.machine.docker.logs import messages, on_node
+from nodeagent.machine.docker.logs.messages import Message, NodeQuery
+from nodeagent.machine.docker.logs.times import LogTime, log_time
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS
-from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.machine.ssh.running_script import RunningScript
+from nodeagent.machine.ssh.ssh_pipe import open_output
 from nodeagent.shared.records.job_records import JobLog, JobResult
 from nodeagent.shared.swarm_listing import SwarmListing
 
 SILENCE_S = 15.0  # without a heartbeat, until a node is named; ssh needs 10 s to give up a login
 MAX_QUEUED_BATCHES = 4  # of each node; then it has to wait for the reader
-MAX_SHORT_LINES = 1000
 MAX_MESSAGE_BYTES = 2**16
 MAX_BATCH_BYTES = 2**24
 MAX_LINE_PIECES = 1024  # a line of more than 16 MiB is split
-_FULL_PIECE_BYTES = (
-    logs_on_node.PIECE_BYTES - 3
-)  # its last character may have moved to the next piece
+_FULL_PIECE_BYTES = messages.PIECE_BYTES - 3  # its last character may be in the next piece
 
 
 @frozen_dataclass(kw_only=True)
@@ -66,32 +62,6 @@ class LogProblem(NamedTuple):
     """Says which lines are missing from the output, and why."""
 
     text: str
-
-
-@dataclass(kw_only=True)
-class NodeQuery:
-    """What a node is asked for. It is kept up to date, so that a new session continues the last."""
-
-    stack: str
-    services: list[str]
-    task_prefix: str
-    since: LogTime
-    max_lines: int | None
-    follows: bool
-    cursors: dict[str, LogTime] = field(default_factory=dict)  # the last record, by container
-
-
-@frozen_dataclass
-class Message:
-    """What a node prints. `caught-up` follows the earlier lines, and `error` ends a session."""
-
-    kind: Literal["lines", "heartbeat", "caught-up", "gap", "unreadable", "error"]
-    text: str = ""
-    task: str = ""  # SERVICE.SLOT.ID
-    container: str = ""
-    size: int = 0  # of the batch that follows
-    repeats: bool = False  # the batch may begin with records that were sent before
-    since: LogTime = ""  # for `caught-up`, the time from which lines are wanted
 
 
 class _Batch(NamedTuple):
@@ -285,7 +255,7 @@ class _NodeLogs:
     def take(self) -> _Batch | Output | None:
         """Return the next lines or a new problem; [] if nothing has arrived for a moment."""
         try:
-            item = self._queue.get(timeout=logs_on_node.HEARTBEAT_S)
+            item = self._queue.get(timeout=messages.HEARTBEAT_S)
         except queue.Empty:
             if time.monotonic() - self._heard_at <= SILENCE_S:
                 return []
@@ -329,30 +299,14 @@ class _NodeLogs:
         query, cause = self._query, "its session has ended"
         query.cursors = {id_: task.last_time for id_, task in self._tasks.items() if task.last_time}
         try:
-            if short_logs := self._short_logs():
-                yield from self._receive(io.BytesIO(short_logs))
-            else:
-                source = script_for(logs_on_node.print_logs, asdict(query))
-                script = RunningScript(self._cluster.shell, self._machine.ssh, source)
-                yield from self._receive(script.reader)
-                script.close()
+            pipe = self._cluster.shell.node(self._machine).pipe(on_node.print_logs, query)
+            with contextlib.closing(pipe):
+                pipe.show_errors(sys.stderr)
+                yield from self._receive(open_output(pipe))
+            pipe.wait()  # raises if the connection has failed
         except HostError as error:
             cause = error.cause
         yield Message("error", cause)
-
-    def _short_logs(self) -> bytes:
-        """Ask for a few lines in one round trip; return b"" if they need a session of their own."""
-        query = self._query
-        if query.follows or query.max_lines is None or query.max_lines > MAX_SHORT_LINES:
-            return b""
-        script = script_for(logs_on_node.short_logs, asdict(query)).encode()
-        answer = self._cluster.shell.call(
-            self._machine.ssh, "python3 -", stdin=script, timeout_s=COMMAND_TIMEOUT_S
-        )
-        try:
-            return base64.b64decode(json_text.parse(answer.output))
-        except (ValueError, TypeError):
-            return b""
 
     def _receive(self, reader: IO[bytes]) -> Iterator[_Batch | Message]:
         """Yield the node's lines and other messages, and advance the query with them."""
@@ -360,7 +314,7 @@ class _NodeLogs:
             self._heard_at = time.monotonic()
             message = json_records.parse(Message, line)
             if message is None or message.kind == "heartbeat":
-                continue  # such as the output of a login script
+                continue
             if message.kind == "lines":
                 body = _read_body(reader, message.size)
                 if body is None:
@@ -383,7 +337,7 @@ class _NodeLogs:
         if is_damaged:
             yield Message("gap", "its log file is damaged", message.task)
         if message.repeats and records and not task.resume_at(records[0][0]):
-            yield Message("gap", logs_on_node.ROTATED, message.task)
+            yield Message("gap", messages.ROTATED, message.task)
         yield from task.batches(records)
 
 

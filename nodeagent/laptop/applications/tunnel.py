@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import sys
 import threading
 from dataclasses import dataclass, field
 from typing import NoReturn
@@ -17,20 +18,13 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine import polling
 from nodeagent.machine.network.local_listener import ADDRESS, Connection, LocalListener
 from nodeagent.machine.ssh import multiplexer
-from nodeagent.machine.ssh.multiplexer import Multiplexer
-from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.machine.ssh.running_script import RunningScript
+from nodeagent.machine.ssh.multiplexer import Hello, Multiplexer
+from nodeagent.machine.ssh.ssh_pipe import open_output
 from nodeagent.shared.findings import join_first
 
 PATIENCE_S = 30.0  # for which a new connection waits for the service's next task
 RETRY_S = 2.0
 FIRST_UNPRIVILEGED_PORT = 1024
-
-
-@frozen_dataclass
-class _Hello:
-    ports: tuple[int, ...] = ()
-    error: str = ""
 
 
 @frozen_dataclass
@@ -142,20 +136,20 @@ class Tunnel:
     def _open_link(self) -> _Link:
         """Start a session to a running task; raises UsageError, RefusedError or HostError."""
         machine, container_id = choose_task(self.cluster, self.name, self.node)
-        source = script_for(multiplexer.serve_container, container_id, self.port)
-        script = RunningScript(self.cluster.shell, machine.ssh, source)
-        session = Multiplexer(script.reader, script.writer)
+        node = self.cluster.shell.node(machine)
+        pipe = node.pipe(multiplexer.serve_container, container_id, self.port)
+        pipe.show_errors(sys.stderr)
+        session = Multiplexer(open_output(pipe), pipe.write)
         frame = session.receive()
-        hello = json_records.parse(_Hello, frame[2]) if frame else None
+        hello = json_records.parse(Hello, frame[2]) if frame else None
         if hello is None or hello.error:
-            script.close()
+            pipe.close()
             cause = one_line(hello.error[:200]) if hello else "its session has ended"
             raise HostError("reach", f"{self.name} on {machine.name}", cause)
 
         def dispatch() -> None:
             session.dispatch()
-            with contextlib.suppress(HostError):  # the next connection reports what is wrong
-                script.close()
+            pipe.close()
 
         threading.Thread(target=dispatch, daemon=True).start()
         return _Link(session, machine.name, hello.ports)

@@ -3,12 +3,12 @@
 OpenSSH's own forwarding cannot enter a namespace, and may be turned off. A session for each
 connection would soon exceed sshd's MaxSessions, which is 10.
 
-Both ends use `Multiplexer`. On the node, `serve_container` runs as a standalone script:
-remote_programs.py describes what it may use.
+Both ends use `Multiplexer`. `serve_container` runs on the node: see calls.py.
 """
 
+from __future__ import annotations
+
 import contextlib
-import json
 import os
 import queue
 import socket
@@ -16,13 +16,16 @@ import struct
 import sys
 import threading
 from collections.abc import Callable
-from typing import IO, Any
+from typing import IO, Any, NoReturn
 
+from nodeagent.core import json_records
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.engine_requests import ask_running_engine
+from nodeagent.machine.linux.proc_net import parse_listeners
 from nodeagent.machine.ssh.remote_programs import list_interfaces, read_text
 
 # The kinds of frames.
-HELLO = 0  # the node's first frame: {"ports": […]} with the TCP ports that listen, or {"error": …}
+HELLO = 0  # the node's first frame, with a `Hello`
 OPEN = 1  # asks for a connection; the answer is one of the next three
 OPENED = 2
 REFUSED = 3  # with the reason
@@ -40,8 +43,12 @@ CONNECT_TIMEOUT_S = 10.0
 HEARTBEAT_S = 1.0
 _HEADER = struct.Struct("!BII")  # the kind, the connection's number, the length of the data
 _NO_LINGER = struct.pack("ii", 1, 0)  # makes `close` reset the connection
-_LISTEN = "0A"  # a socket's state in /proc/net/tcp
-_DOCKER_DNS = "0B00007F"  # 127.0.0.11, where the Engine listens in each container
+
+
+@frozen_dataclass
+class Hello:
+    ports: tuple[int, ...] = ()  # on which the container listens
+    error: str = ""
 
 
 class Channel:
@@ -56,8 +63,8 @@ class Channel:
 class Multiplexer:
     """One end of a session."""
 
-    def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
-        self._reader, self._writer = reader, writer
+    def __init__(self, reader: IO[bytes], write: Callable[[bytes], None]) -> None:
+        self._reader, self._write = reader, write
         self._writing = threading.Lock()
         self._opening = threading.Lock()
         self._last_number = 0
@@ -67,10 +74,9 @@ class Multiplexer:
     def send(self, kind: int, number: int = 0, data: bytes = b"") -> None:
         """Send a frame. If the session has ended, `dispatch` notices that."""
         with self._writing, contextlib.suppress(OSError, ValueError):
-            self._writer.write(_HEADER.pack(kind, number, len(data)) + data)
-            self._writer.flush()
+            self._write(_HEADER.pack(kind, number, len(data)) + data)
 
-    def receive(self) -> "tuple[int, int, bytes] | None":
+    def receive(self) -> tuple[int, int, bytes] | None:
         """Return the next frame; None at the end of the session, or if it is invalid."""
         header = self._reader.read(_HEADER.size)
         if len(header) < _HEADER.size:
@@ -79,7 +85,7 @@ class Multiplexer:
         data = self._reader.read(min(length, CHUNK_BYTES))
         return (kind, number, data) if len(data) == length else None
 
-    def dispatch(self, on_open: "Callable[[Channel], None] | None" = None) -> None:
+    def dispatch(self, on_open: Callable[[Channel], None] | None = None) -> None:
         """Pass frames to their channels until the session ends. It never waits for a connection."""
         while frame := self.receive():
             kind, number, data = frame
@@ -98,7 +104,7 @@ class Multiplexer:
         for channel in list(self.channels.values()):
             channel.inbox.put((GONE, b""))
 
-    def forward(self, connection: socket.socket) -> "tuple[int, str]":
+    def forward(self, connection: socket.socket) -> tuple[int, str]:
         """Ask for a connection, and relay this one to it; return the answer with its reason.
 
         Unless the answer is OPENED, the connection is still open, and nothing was read from it.
@@ -179,15 +185,16 @@ class Multiplexer:
 # -- The node's end
 
 
-def serve_container(container_id: str, port: int) -> None:
+def serve_container(container_id: str, port: int) -> NoReturn:
     """Open connections to a container's port, until the session ends or the container has."""
-    session = Multiplexer(sys.stdin.buffer, sys.stdout.buffer)
+    session = Multiplexer(sys.stdin.buffer, _write_output)
     try:
         container = _Container(container_id)
     except OSError as error:
-        session.send(HELLO, data=json.dumps({"error": str(error)}).encode())
+        session.send(HELLO, data=json_records.dump(Hello(error=str(error))).encode())
         os._exit(0)
-    session.send(HELLO, data=json.dumps({"ports": container.listening_ports()[:1000]}).encode())
+    hello = Hello(tuple(container.listening_ports()[:1000]))
+    session.send(HELLO, data=json_records.dump(hello).encode())
 
     def serve(channel: Channel) -> None:
         try:
@@ -212,7 +219,12 @@ def serve_container(container_id: str, port: int) -> None:
     os._exit(0)
 
 
-def _own_addresses(networks: "dict[str, Any]") -> "list[str]":
+def _write_output(data: bytes) -> None:
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+
+
+def _own_addresses(networks: dict[str, Any]) -> list[str]:
     """Return a container's IPv4 addresses, with the one for published ports last."""
     if "host" in networks:
         found = [address.partition("/")[0] for name, address in list_interfaces() if name != "lo"]
@@ -246,15 +258,9 @@ class _Container:
         except OSError:
             return False
 
-    def listening_ports(self) -> "list[int]":
-        ports = set()
-        for table in ("tcp", "tcp6"):
-            for line in read_text(f"/proc/self/net/{table}").splitlines()[1:]:
-                _, local, _, state = line.split()[:4]
-                address, _, port = local.partition(":")
-                if state == _LISTEN and address != _DOCKER_DNS:
-                    ports.add(int(port, 16))
-        return sorted(ports)
+    def listening_ports(self) -> list[int]:
+        tables = read_text("/proc/self/net/tcp") + read_text("/proc/self/net/tcp6")
+        return sorted({each.port for each in parse_listeners(tables, "tcp")})
 
     def connect(self, port: int) -> socket.socket:
         """Connect to one of the container's own addresses; raises OSError.
@@ -271,7 +277,7 @@ class _Container:
         return _connect_to_first(["127.0.0.1", "::1"], port)
 
 
-def _connect_to_first(addresses: "list[str]", port: int) -> socket.socket:
+def _connect_to_first(addresses: list[str], port: int) -> socket.socket:
     """Raises ConnectionRefusedError if all addresses refuse, and any other error at once."""
     for address in addresses:
         with contextlib.suppress(ConnectionRefusedError):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import math
 import threading
 import time
-from typing import IO
+from typing import IO, Any
 
 from nodeagent.core.errors import HostError, LoginError, own_line
+from nodeagent.machine.protocols import RemotePipe
 from nodeagent.machine.ssh.login import Login, RemoteResult
 from nodeagent.machine.ssh.pipes import CHUNK_BYTES, PipedProgram
 
@@ -82,3 +84,23 @@ class SshPipe:
         for line in errors[:end].splitlines(keepends=True):
             self._error_stream.write(line.decode("utf-8", "replace"))
         del errors[:end]
+
+
+def open_output(pipe: RemotePipe) -> IO[bytes]:
+    """Return a pipe's output as a file, whose reads have no time limit."""
+    return io.BufferedReader(_RawOutput(pipe), CHUNK_BYTES)
+
+
+class _RawOutput(io.RawIOBase):
+    def __init__(self, pipe: RemotePipe) -> None:
+        self._pipe = pipe
+        self._unread = b""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        received = self._unread or self._pipe.read(None)
+        chunk, self._unread = received[: len(buffer)], received[len(buffer) :]
+        buffer[: len(chunk)] = chunk
+        return len(chunk)

@@ -126,7 +126,7 @@ def wait_until_up(owner: Owner, name: str) -> None:
 
 def wait_for_no_script(owner: Owner) -> None:
     def has_none() -> bool | Waiting:
-        left = [each.sh("pgrep -af 'python3 -I[c]' || :") for each in owner.machines.values()]
+        left = [each.sh("pgrep -af 'python3 -IS[c]' || :") for each in owner.machines.values()]
         return not any(left) or Waiting(str(left))
 
     wait_until(has_none, 60, "the scripts on the nodes to end")

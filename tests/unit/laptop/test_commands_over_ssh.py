@@ -9,7 +9,6 @@ import hashlib
 import json
 import threading
 from pathlib import Path
-from typing import BinaryIO
 
 import pytest
 
@@ -36,6 +35,7 @@ from tests.unit.laptop.answering_machines import (
     machines,
     printed,
 )
+from tests.unit.laptop.fake_ssh import FakePipe
 
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[str]
@@ -483,15 +483,18 @@ def test_followed_lines_are_shown_before_the_command_ends(
 ) -> None:
     is_shown = threading.Event()
 
-    def attach(_machine: str, _script: str, *arguments: str, output: BinaryIO, **_: None) -> int:
-        if "--show-cursor" in arguments:
-            return 0
-        assert " ".join(arguments) == f"{JOURNAL} --lines=30 --follow"
-        output.write(b"1.0 a: now\n")
-        output.flush()
-        return 0 if is_shown.wait(10) else 1
+    def lines():
+        yield "1.0 a: now\n"
+        assert is_shown.wait(10)
 
-    monkeypatch.setattr(machines, "attach", attach)
+    def open_pipe(_machine, call, **_):
+        pipe = FakePipe(RemoteResult(0, "", ""))
+        if "--show-cursor" not in call.arguments[0]:
+            assert " ".join(call.arguments[0]) == f"{JOURNAL} --lines=30 --follow"
+            pipe._items = lines()
+        return pipe
+
+    monkeypatch.setattr(machines, "open_pipe", open_pipe)
     monkeypatch.setattr("builtins.print", lambda *_, **__: is_shown.set())
     assert main(["logs", "demo", "--node", "worker1", "--follow"]) == Exit.OK
 

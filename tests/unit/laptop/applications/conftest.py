@@ -1,4 +1,4 @@
-"""Machines that run the scripts of `logs` and `tunnel` as local processes, on small Engines."""
+"""Machines that run the functions of streams as local processes, on small Engines."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import socketserver
 import subprocess
 import sys
 import threading
+import time
 from datetime import datetime, timezone
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -18,14 +19,20 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh import interpreter
+from nodeagent.machine.ssh.ssh_pipe import SshPipe
 from nodeagent.machine.swarm.services import STACK_LABEL
-from tests.unit.laptop.answering_machines import ADDRESSES, NAMES_BY_LOGIN, machines
+from tests.unit.laptop.answering_machines import ADDRESSES, machines
 from tests.unit.laptop.applications.swarm import Swarm
 
 __all__ = ["machines"]
 
 Message = tuple[float, int, bytes]  # of a log: its time, its stream and its text
+OWN_PATHS = """
+ENGINE_SOCKET = Path("engine.sock")
+RUNTIME_UNITS = Path("no-systemd")
+NODE_TOKEN = Path("node-token.json")
+"""
 
 
 class Engine(socketserver.ThreadingUnixStreamServer):
@@ -115,7 +122,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(answer)
         if url.path == "/events":
-            self.rfile.read(1)  # until the script ends
+            self.rfile.read(1)  # until the process ends
 
     def log_message(self, *_arguments: Any) -> None:
         pass
@@ -140,7 +147,7 @@ def swarm(machines) -> Swarm:
 
 @pytest.fixture
 def processes():
-    """The scripts that were started."""
+    """The processes that were started."""
     started: list[subprocess.Popen[bytes]] = []
     yield started
     for process in started:
@@ -150,32 +157,27 @@ def processes():
 @pytest.fixture
 def engines(machines, processes, monkeypatch):
     """Each machine's Engine, by its name."""
-    monkeypatch.setattr("nodeagent.core.paths.ENGINE_SOCKET", Path("engine.sock"))
-    monkeypatch.setattr("nodeagent.core.paths.RUNTIME_UNITS", Path("no-systemd"))
     programs = Path("bin").absolute()
     programs.mkdir()
     (programs / "python3").symlink_to(sys.executable)
     (programs / "systemctl").write_text("#!/bin/sh\ntest -S engine.sock && echo active\n")
     (programs / "systemctl").chmod(0o755)
-    environment = {"PATH": f"{programs}:{os.defpath}"}
 
-    def attach(machine, script, *arguments, output, stdin):
-        command = ["sh", "-c", script, "sh", *arguments]
-        place = programs.parent / NAMES_BY_LOGIN[machine]
-        process = subprocess.Popen(command, stdin=stdin, stdout=output, cwd=place, env=environment)
-        processes.append(process)
-        return process.wait()
+    def source(name, real=interpreter._source):
+        return real(name) + (OWN_PATHS if name == "nodeagent.core.paths" else "")
 
-    def call(machine, script, *arguments, stdin=b"", timeout_s, answer=machines.call):
-        if b"def short_logs" not in stdin:
-            return answer(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-        place = programs.parent / NAMES_BY_LOGIN[machine]
-        command = ["sh", "-c", script]
-        output = subprocess.check_output(command, input=stdin, cwd=place, env=environment)
-        return RemoteResult(0, output.decode(), "")
+    def open_pipe(machine, call, *, timeout_s):
+        place = programs.parent / machines.log_in(machine, call)
+        command = ["env", "-iC", str(place), f"PATH={programs}:{os.defpath}"]
+        python = interpreter.Interpreter([*command, *interpreter.server_command()])
+        processes.append(python.ssh._process)
+        deadline = time.monotonic() + timeout_s
+        assert python.start(call, deadline, deadline, is_stream=True)
+        return SshPipe(machine, python.ssh)
 
-    monkeypatch.setattr(machines, "attach", attach)
-    monkeypatch.setattr(machines, "call", call)
+    monkeypatch.setattr("nodeagent.core.paths.CALLED_MODULES", Path("modules").absolute())
+    monkeypatch.setattr(interpreter, "_source", source)
+    monkeypatch.setattr(machines, "open_pipe", open_pipe)
     with contextlib.ExitStack() as stack:
         made = {}
         for name in ADDRESSES:

@@ -20,7 +20,7 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.applications import logs
 from nodeagent.laptop.services import find_manager
-from nodeagent.machine.docker.logs import on_node as logs_on_node
+from nodeagent.machine.docker.logs.messages import ROTATED
 from nodeagent.machine.standard_streams import raise_if_output_is_closed
 from nodeagent.machine.swarm.services import JOB_RESULT_LABEL
 from nodeagent.shared import jobs
@@ -29,7 +29,7 @@ from tests.unit.core.log_samples import KEY, ORDINARY_LINES, seeded_lines
 from tests.unit.laptop.applications.conftest import rotate_log, write_log
 
 PIECE = b"x" * 2**14
-MISSING = f"lines of web.1 on worker1 may be missing: {logs_on_node.ROTATED}"
+MISSING = f"lines of web.1 on worker1 may be missing: {ROTATED}"
 RUNNING = {"Running": True}
 each_driver = pytest.mark.parametrize("driver", ["json-file", "local"])
 
@@ -126,10 +126,9 @@ def test_a_character_may_span_two_pieces_of_a_line(swarm, engines, capfd):
     assert texts(capfd.readouterr().out) == ["between", f"x{'ж' * 10_000}"]
 
 
-def test_the_nodes_own_keys_are_removed_wherever_they_stand(swarm, engines, capfd, monkeypatch):
+def test_the_nodes_own_keys_are_removed_wherever_they_stand(swarm, engines, capfd):
     swarm.service("web", "worker1")
     own, other = "0b0e6f3a-1111-4222-8333-444455556666", "0b0e6f3a-1111-4222-8333-777777777777"
-    monkeypatch.setattr("nodeagent.core.paths.NODE_TOKEN", Path("node-token.json"))
     Path("worker1/node-token.json").write_text(f'{{"recovery": "{own}"}}')
     engines["worker1"].add(swarm.tasks[0], (1, 1, f"{own} {other}\n".encode()))
     assert main(["logs", "demo", "web"]) == Exit.OK
@@ -170,18 +169,6 @@ def test_the_last_lines_are_whole_and_show_no_rest_of_a_key(swarm, engines, capf
     write_log(web, *((2, 1, message) for message in messages[-6:]))
     assert main(["logs", "demo", "web", "--lines", "6"]) == Exit.OK
     assert texts(capfd.readouterr().out) == [*["[redacted]"] * 4, KEY[-1], "x" * 2**15 + "y"]
-
-
-@pytest.mark.parametrize(("line_bytes", "sessions"), [(10, 0), (1000, 1)])
-def test_only_a_long_answer_needs_a_session(swarm, engines, processes, capfd, line_bytes, sessions):
-    swarm.service("web", "worker1")
-    generator = random.Random(2)
-    lines = [generator.randbytes(line_bytes).hex() for _ in range(1000)]
-    log = [(1, 1, f"{line}\n".encode()) for line in lines]
-    engines["worker1"].add(swarm.tasks[0], *log, driver="json-file")
-    assert main(["logs", "demo", "web", "--lines", "1000"]) == Exit.OK
-    assert texts(capfd.readouterr().out) == lines
-    assert len(processes) == sessions
 
 
 def test_many_batches_are_merged_and_since_has_no_limit(swarm, engines, capfd):
@@ -272,9 +259,14 @@ def test_what_cannot_be_read_is_named_and_the_rest_is_shown(swarm, engines, mach
 def test_a_node_that_hangs_is_given_up(swarm, machines, monkeypatch, capfd):
     swarm.service("web", "worker1")
     released = threading.Event()
-    monkeypatch.setattr(machines, "attach", lambda *_, **__: released.wait())
+
+    def hang(*_):
+        released.wait()
+        return iter(())
+
+    monkeypatch.setattr(machines, "print_logs", hang, raising=False)
     monkeypatch.setattr(logs, "SILENCE_S", 0.02)
-    monkeypatch.setattr(logs_on_node, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(logs.messages, "HEARTBEAT_S", 0.01)
     assert main(["logs", "demo", "web", "--since", "1h"]) == Exit.WAITING
     released.set()
     assert capfd.readouterr().err == "nodeagent: no log from worker1: it does not answer\n"
