@@ -6,9 +6,12 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.protocols import Clock, Host
+
+if TYPE_CHECKING:  # so that a remote function can wait without loading all protocols
+    from nodeagent.machine.protocols import Clock, Host
 
 LOCK_INTERVAL_S = 0.1
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -18,19 +17,18 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import sessions
 from nodeagent.laptop.applications import one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner, may_run_on
-from nodeagent.laptop.applications.one_off_spec import NodeOffer
 from nodeagent.laptop.deploy.data.directories import mounted_paths
 from nodeagent.laptop.deploy.target import DeployTarget, ServiceRequest
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
-from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine import polling
 from nodeagent.machine.docker import one_off_on_node
 from nodeagent.machine.docker.image_names import registry_of
 from nodeagent.machine.docker.logins import read_logins
+from nodeagent.machine.docker.one_off_on_node import NodeOffer
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.backups import holds
@@ -45,26 +43,6 @@ from nodeagent.shared.volumes.mounts import has_data, local_mounts
 
 POLL_S = 0.5
 TIMEOUT_S = 900.0  # applies separately to the lock, to tasks that stop, and to pulling the image
-SILENCE_S = 60  # after which a node gives up on the connection; ssh itself does after 45 s
-
-# Holds the lock on the file $1 until its input ends, or is silent for $2 seconds.
-_HOLD_LOCK = """
-trap 'rm -f "$1"' EXIT
-umask 022
-exec 9>"$1" && flock 9 || exit
-while read -r -t "$2" line; do [ -z "$line" ] || echo locked; done
-"""
-KEEP_CONTAINER = f'exec bash -c {shlex.quote(_HOLD_LOCK)} bash "$@"'
-# The servers may have removed the service $1 already.
-REMOVE_SERVICE = """
-docker service rm -- "$1" && exit
-names=$(docker service ls --format '{{.Name}}') && ! echo "$names" | grep -qxF -- "$1"
-"""
-_POLL_CONTAINERS = """
-until ids=$(docker ps --all --quiet --filter "label=com.docker.swarm.service.name=$1") &&
-  [ -z "$ids" ]; do sleep 0.2; done
-"""
-WAIT_FOR_REMOVAL = f'exec timeout 20 sh -c {shlex.quote(_POLL_CONTAINERS)} sh "$1"'
 
 
 @frozen_dataclass
@@ -227,21 +205,18 @@ class _OneOff:
         return offers
 
     def _ask(self, machine: Target, service: SwarmService) -> NodeOffer:
-        script = script_for(one_off_on_node.examine, service.template.image)
-        return read_record(self._cluster, machine, script, NodeOffer)
+        node = self._cluster.shell.node(machine)
+        return node.call(one_off_on_node.examine, service.template.image)
 
     # -- Starting and removing
 
     def _keep_container(self, machine: Target, cleanup: contextlib.ExitStack) -> None:
         """Take the lock that the container waits for; `cleanup` ends it and removes the service."""
-        file = one_off_spec.lock_file(self.name)
-        session = self._cluster.shell.open_session(
-            machine.ssh, KEEP_CONTAINER, file, str(SILENCE_S)
-        )
+        node = self._cluster.shell.node(machine, operation="run a command on")
+        holder = node.stream(one_off_on_node.hold_lock, one_off_spec.lock_file(self.name))
         cleanup.callback(self._remove, machine)
-        cleanup.callback(session.close)
-        if session.ask(timeout_s=COMMAND_TIMEOUT_S) != "locked":
-            raise HostError("lock", f"{file} on {machine.name}", "its answer is unclear")
+        cleanup.callback(holder.close)
+        holder.ask(timeout_s=COMMAND_TIMEOUT_S)
 
     def _wait_for_task(self, plan: _Plan) -> SwarmTask:
         if not plan.offer.has_image:
@@ -264,10 +239,8 @@ class _OneOff:
         """A failure must not replace the command's exit code."""
         shell = self._cluster.shell
         try:
-            shell.run(
-                self.target.server.ssh, REMOVE_SERVICE, self.name, timeout_s=COMMAND_TIMEOUT_S
-            )
-            shell.run(machine.ssh, WAIT_FOR_REMOVAL, self.name, timeout_s=COMMAND_TIMEOUT_S)
+            shell.node(self.target.server).call(one_off_on_node.remove_service, self.name)
+            shell.node(machine).call(one_off_on_node.wait_for_removal, self.name)
         except HostError as error:
             warning = f"Warning: the cluster has yet to remove {self.name}: {error.cause}"
             self._cluster.say(one_line(warning))

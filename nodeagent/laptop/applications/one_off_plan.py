@@ -13,11 +13,12 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.applications import one_off_spec
-from nodeagent.laptop.applications.one_off_spec import STOP_CONSTRAINT, NodeOffer
+from nodeagent.laptop.applications.one_off_spec import STOP_CONSTRAINT
 from nodeagent.laptop.deploy.data.directories import Directories
 from nodeagent.laptop.deploy.data.volume_advice import VolumeAdvice, VolumeRefusal
 from nodeagent.laptop.deploy.target import NodeListings
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.docker.one_off_on_node import NodeOffer
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import (

@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.machine.docker.one_off_on_node import NodeOffer
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ONE_OFF_LABEL, STACK_LABEL, Mount, SwarmService
@@ -33,15 +33,6 @@ _KEPT_LABELS = (STACK_LABEL, BINDS_LABEL, CONCURRENT_LABEL, DISPOSABLE_LABEL)
 # The Engine's DNS also answers for a container's host name.
 _DROPPED_KEYS = ("Args", "Hostname", "OpenStdin", "TTY")
 _PER_TASK = re.compile(r"{{[^}]*\.Task\.(ID|Name)\b")
-
-
-@frozen_dataclass
-class NodeOffer:
-    """What a node has for the new container."""
-
-    files: Mapping[str, str]  # the paths of `flock`, its `loader` and its libraries, by name
-    has_image: bool
-    image_environment: tuple[str, ...]
 
 
 def one_off_name(service: SwarmService, random_part: str) -> str:

@@ -4,37 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import field
 from typing import TypeVar
 
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.applications import usage_on_node
 from nodeagent.laptop.applications.ps import Overview, overview_of
+from nodeagent.laptop.applications.usage_on_node import NodeMeasurement, Space, measure
 from nodeagent.laptop.services import ask_manager
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, read_record
-from nodeagent.machine.ssh.remote_script import script_with_imports
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.swarm_listing import SwarmListing
 
-SCRIPT = script_with_imports(usage_on_node.measure)
 TIMEOUT_S = 10.0  # for a measurement, which takes less than a second
 Number = TypeVar("Number", int, float)
-
-
-@frozen_dataclass
-class Space:
-    used_bytes: int
-    total_bytes: int
-
-
-@frozen_dataclass
-class NodeMeasurement:
-    cpus: Mapping[str, float] = field(default_factory=dict)  # these two by the container's id
-    memory_bytes: Mapping[str, int | None] = field(default_factory=dict)
-    memory: Space | None = None
-    disk: Space | None = None
-    error: str = ""  # why the node was not measured
 
 
 @frozen_dataclass
@@ -95,7 +77,7 @@ def _measure_nodes(cluster: RemoteCluster, swarm: SwarmListing) -> dict[str, Nod
         else:
             measured[node.id] = NodeMeasurement(error="it is missing from machines.txt")
     answers = cluster.on_each(
-        lambda machine: read_record(cluster, machine, SCRIPT, NodeMeasurement, timeout_s=TIMEOUT_S),
+        lambda machine: cluster.shell.node(machine, timeout_s=TIMEOUT_S).call(measure),
         list(dict.fromkeys(machines.values())),
     )
     for node_id, machine in machines.items():

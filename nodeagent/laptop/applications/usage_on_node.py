@@ -1,7 +1,7 @@
 """Measures a node and its containers, for `ps --usage`.
 
-It runs there, sent by `script_with_imports`. It reads the cgroups itself, because the Engine needs
-a request and a second for each container.
+It runs there: see machine/ssh/calls.py. It reads the cgroups itself, because the Engine needs a
+request and a second for each container.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import field
 
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.docker.engine_requests import ask_running_engine
 from nodeagent.machine.ssh.remote_programs import in_threads, read_text
@@ -21,8 +23,22 @@ _ENGINE_TIMEOUT_S = 3.0
 _CONTAINER = re.compile(r"(?:docker-)?([0-9a-f]{64})(?:\.scope)?")  # with either cgroup driver
 
 
-def measure() -> dict[str, Any]:
-    """Return the fields of `NodeMeasurement`."""
+@frozen_dataclass
+class Space:
+    used_bytes: int
+    total_bytes: int
+
+
+@frozen_dataclass
+class NodeMeasurement:
+    cpus: Mapping[str, float] = field(default_factory=dict)  # these two by the container's id
+    memory_bytes: Mapping[str, int | None] = field(default_factory=dict)
+    memory: Space | None = None
+    disk: Space | None = None
+    error: str = ""  # why the node was not measured
+
+
+def measure() -> NodeMeasurement:
     clock = SystemClock()
     is_v2 = os.path.exists(f"{CGROUPS}/cgroup.controllers")
     cgroups = _container_cgroups(CGROUPS if is_v2 else f"{CGROUPS}/cpuacct")
@@ -37,12 +53,12 @@ def measure() -> dict[str, Any]:
         cgroups = _container_cgroups(f"{CGROUPS}/memory")
     meminfo = read_text("/proc/meminfo")
     total_kib, available_kib = (_field(meminfo, name) for name in ("MemTotal:", "MemAvailable:"))
-    return {
-        "cpus": cpus,
-        "memory_bytes": {id_: _memory_bytes(path, is_v2) for id_, path in cgroups.items()},
-        "memory": {"used_bytes": (total_kib - available_kib) << 10, "total_bytes": total_kib << 10},
-        "disk": in_threads(lambda _: _disk(), ["disk"], _ENGINE_TIMEOUT_S).get("disk"),
-    }
+    return NodeMeasurement(
+        cpus=cpus,
+        memory_bytes={id_: _memory_bytes(path, is_v2) for id_, path in cgroups.items()},
+        memory=Space((total_kib - available_kib) << 10, total_kib << 10),
+        disk=in_threads(lambda _: _disk(), ["disk"], _ENGINE_TIMEOUT_S).get("disk"),
+    )
 
 
 def _container_cgroups(hierarchy: str) -> dict[str, str]:
@@ -67,20 +83,20 @@ def _cpu_s(cgroup: str, is_v2: bool) -> float | None:
 def _memory_bytes(cgroup: str, is_v2: bool) -> int | None:
     """Return what `docker stats` shows: docker/cli, calculateMemUsageUnixNoCache."""
     file = "memory.current" if is_v2 else "memory.usage_in_bytes"
-    field = "inactive_file" if is_v2 else "total_inactive_file"
+    cache_name = "inactive_file" if is_v2 else "total_inactive_file"
     with contextlib.suppress(OSError, ValueError):
         used = int(read_text(f"{cgroup}/{file}"))
-        cache = _field(read_text(f"{cgroup}/memory.stat"), field)
+        cache = _field(read_text(f"{cgroup}/memory.stat"), cache_name)
         return used - cache if cache < used else used
     return None
 
 
-def _disk() -> dict[str, int] | None:
+def _disk() -> Space | None:
     """Return the use of the disk that has Docker's data, without the blocks reserved for root."""
     with contextlib.suppress(OSError):
         disk = os.statvfs((ask_running_engine("/info") or {}).get("DockerRootDir", ""))
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
-        return {"used_bytes": used, "total_bytes": used + disk.f_bavail * disk.f_frsize}
+        return Space(used, used + disk.f_bavail * disk.f_frsize)
     return None
 
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.core.quantities import format_size
 from nodeagent.laptop.applications.ps import Overview
-from nodeagent.laptop.applications.usage import Space, TaskUsage, Usage
+from nodeagent.laptop.applications.usage import TaskUsage, Usage
+from nodeagent.laptop.applications.usage_on_node import Space
 
 UNKNOWN = "unknown"
 USAGE_TITLES = ("CPU", "LIMIT", "MEMORY", "LIMIT")

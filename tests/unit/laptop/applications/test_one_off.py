@@ -15,13 +15,15 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.cli import main
+from nodeagent.commands.cluster_argument import open_cluster
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.json_records import dump
-from nodeagent.laptop.applications import one_off, one_off_spec
+from nodeagent.laptop.applications import one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner
-from nodeagent.laptop.applications.one_off_spec import DIRECTORY, NodeOffer
+from nodeagent.laptop.applications.one_off_spec import DIRECTORY
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.docker import one_off_on_node
+from nodeagent.machine.docker.one_off_on_node import NodeOffer
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
@@ -125,22 +127,33 @@ def test_a_long_name_is_shortened_to_what_the_swarm_accepts():
     assert len(one_off_spec.one_off_name(service("x" * 63)[0], "3fa91c")) == 63
 
 
-def test_the_placeholder_ends_with_the_input_of_the_session(tmp_path):
+@pytest.mark.usefixtures("engines")
+@pytest.mark.parametrize("is_terminated", [False, True])
+def test_the_placeholder_ends_with_the_session(tmp_path, processes, is_terminated):
     """This runs both programs here, without a container."""
     for name, path in one_off_on_node.placeholder_files().items():
         (tmp_path / name).symlink_to(path)
     lock = tmp_path / "lock"
     command = plan(cluster(STOPPED))[0].template.container["Command"]
-    keep = ["sh", "-c", one_off.KEEP_CONTAINER, "sh", str(lock), "60"]
-    with subprocess.Popen(keep, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as keeper:
-        assert keeper.stdin
-        assert keeper.stdout
-        keeper.stdin.write(b"\n?\n")
-        assert keeper.stdout.readline() == b"locked\n"
-        with lock.open() as file, pytest.raises(BlockingIOError):
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        placeholder = subprocess.Popen([w.replace(DIRECTORY, str(tmp_path)) for w in command])
+    demo = open_cluster(Path("demo"))
+    holder = demo.shell.node(demo.machines[0]).stream(one_off_on_node.hold_lock, str(lock))
+    assert holder.ask(timeout_s=60) == "locked"
+    with lock.open() as file, pytest.raises(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    (tmp_path / "mounted").hardlink_to(lock)  # as in the container, where the file stays
+    command = [word.replace("/lock", "/mounted") for word in command]
+    placeholder = subprocess.Popen([w.replace(DIRECTORY, str(tmp_path)) for w in command])
+    processes[0].terminate() if is_terminated else holder.close()
     assert placeholder.wait(60) == 0
+    assert not lock.exists()
+
+
+def test_a_failed_removal_counts_only_if_the_service_is_still_listed(monkeypatch):
+    answers = [OSError("no leader"), [{"Spec": {"Name": NAME}}]] * 2
+    monkeypatch.setattr(one_off_on_node, "ask_engine", Mock(side_effect=answers))
+    one_off_on_node.remove_service("shop_db-exec")
+    with pytest.raises(OSError, match="no leader"):
+        one_off_on_node.remove_service(NAME)
 
 
 # -- The node

@@ -12,10 +12,10 @@ from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.core.quantities import GIB, MIB
 from nodeagent.laptop.applications import usage_on_node
+from nodeagent.laptop.applications.usage_on_node import NodeMeasurement, Space
 from nodeagent.machine.ssh.remote_programs import read_text
 from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.expect import assert_golden
-from tests.unit.laptop.answering_machines import printed
 from tests.unit.laptop.applications.test_ps import shop
 
 __all__ = ["shop"]
@@ -30,14 +30,10 @@ def measured(shop, machines):
     web["Spec"]["TaskTemplate"]["Resources"] = {"Limits": limits}
     running = [task for task in shop.tasks if task["Status"]["State"] == "running"]
     ids = [task["Status"]["ContainerStatus"]["ContainerID"] for task in running]
-    machines.answers[""] = printed(
-        {
-            "cpus": dict.fromkeys(ids, 0.25),
-            "memory_bytes": dict.fromkeys(ids, 100 * MIB),
-            "memory": {"used_bytes": GIB, "total_bytes": 4 * GIB},
-            "disk": {"used_bytes": 30 * GIB, "total_bytes": 80 * GIB},
-        }
-    )
+    cpus, memory = dict.fromkeys(ids, 0.25), dict.fromkeys(ids, 100 * MIB)
+    usual = NodeMeasurement(cpus, memory, Space(GIB, 4 * GIB), Space(30 * GIB, 80 * GIB))
+    machines.measurements = {}  # by the name
+    machines.measure = lambda name: machines.measurements.setdefault(name, usual)
     return shop
 
 
@@ -53,7 +49,7 @@ def usage_in_json(capfd, exit_code):
 def test_the_tables_with_a_node_that_is_down(machines, capfd, name, golden):
     assert main(f"ps demo {name} --usage".split()) == Exit.WAITING
     assert_golden(golden, capfd.readouterr().out)
-    assert sorted(machines.asked_for("")) == ["server1", "server2", "worker1"]
+    assert sorted(machines.measurements) == ["server1", "server2", "worker1"]
 
 
 def test_a_service_has_the_sums_of_its_tasks(measured, capfd):
@@ -71,7 +67,7 @@ def test_a_node_that_is_not_measured_is_unknown(measured, machines, capfd, tmp_p
     if fault == "is off":
         machines.off.add("server2")
     elif fault == "answers nonsense":
-        machines.own_answers["server2", ""] = printed({"cpus": {ID: "many"}})
+        machines.measurements["server2"] = {"cpus": {ID: "many"}}
     else:
         lines = (tmp_path / "demo/machines.txt").read_text().splitlines(keepends=True)
         (tmp_path / "demo/machines.txt").write_text("".join(e for e in lines if "server2" not in e))
@@ -119,10 +115,10 @@ def test_the_cgroups_are_read_as_docker_stats_does(tmp_path, monkeypatch, versio
     monkeypatch.setattr(usage_on_node, "read_text", read_with_meminfo)
     monkeypatch.setattr(usage_on_node, "ask_running_engine", lambda _path: None)
     found = usage_on_node.measure()
-    assert found["cpus"] == {ID: 1.5}
-    assert (found["memory_bytes"][ID], found["memory_bytes"].get(ENDED)) == (700, None)
-    assert found["memory"] == {"used_bytes": 3 * 1024, "total_bytes": 4 * 1024}
-    assert found["disk"] is None
+    assert found.cpus == {ID: 1.5}
+    assert (found.memory_bytes[ID], found.memory_bytes.get(ENDED)) == (700, None)
+    assert found.memory == Space(3 * 1024, 4 * 1024)
+    assert found.disk is None
 
 
 def read_with_meminfo(path):
