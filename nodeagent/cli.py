@@ -28,8 +28,9 @@ from typing import Any, ClassVar, TextIO, cast
 from nodeagent.commands.command_table import CHANGING_COMMANDS
 from nodeagent.commands.parser import make_parser
 from nodeagent.commands.relay import find_relay
+from nodeagent.core.advice import Advice, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError, NotConfirmed, own_line
+from nodeagent.core.errors import Exit, HostError, NodeagentError, NotConfirmed
 from nodeagent.machine import standard_streams
 
 __all__ = ["main", "make_parser"]
@@ -57,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         atexit.register(gc.freeze)  # or Python would free each imported object before it exits
         if argv[:1] == ["run"]:
             sys.modules.update(dict.fromkeys(UNUSED_BY_AGENT, cast(Any, None)))  # ImportError
-    standard_streams.prepare(_wrap_errors)
+    standard_streams.prepare()
     exit_code: int = Exit.OK
     try:
         try:
@@ -76,13 +77,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"nodeagent: {failure}", file=sys.stderr)
         return failure.exit_code
     return exit_code
-
-
-def _wrap_errors(text: str) -> str:
-    from nodeagent.commands.messages import wrap_message
-    from nodeagent.core.wrap_text import terminal_size
-
-    return wrap_message(text, terminal_size().columns)
 
 
 def _run(argv: Sequence[str]) -> int:
@@ -105,24 +99,27 @@ def _run(argv: Sequence[str]) -> int:
             return relay.run(arguments) if relay else int(arguments.run(arguments))
         except NodeagentError as error:
             standard_streams.interruptions.end()
-            print("nodeagent: " + _describe(error, argv), file=sys.stderr)
+            _report(_describe(error, argv))
             return error.exit_code
         except KeyboardInterrupt:
             standard_streams.interruptions.end()
             if is_changing:
-                again = shell_command("nodeagent", *argv)
-                print(
-                    "nodeagent: interrupted. To continue, run:" + own_line(again), file=sys.stderr
-                )
+                _report(advise("interrupted. To continue, run:", shell_command("nodeagent", *argv)))
             return 130  # as shells report SIGINT
 
 
-def _describe(error: NodeagentError, argv: Sequence[str]) -> str:
+def _report(advice: Advice) -> None:
+    from nodeagent.commands.messages import say_on_stderr
+
+    say_on_stderr(advice.after("nodeagent: "))
+
+
+def _describe(error: NodeagentError, argv: Sequence[str]) -> Advice:
     if not isinstance(error, NotConfirmed):
-        return str(error)
+        return error.advice
     from nodeagent.machine.terminal import with_yes
 
-    return str(error) + own_line(shell_command("nodeagent", *with_yes(argv)))
+    return advise(str(error), shell_command("nodeagent", *with_yes(argv)))
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:

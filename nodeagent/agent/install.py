@@ -35,7 +35,8 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.steps import consul_binary, consul_config, identity
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError, own_line
+from nodeagent.core.advice import advise
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets, document, spec
@@ -249,8 +250,11 @@ def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) 
     if identity.recorded_role(identity_record):
         return
     raise RefusedError(
-        "this machine was a server, and still has its cluster's keys, which a worker may "
-        "not have:" + own_line("nodeagent reset --drop-secrets") + ", once you have a copy of them"
+        advise(
+            "this machine was a server, and still has its cluster's keys, which a worker may "
+            "not have:",
+            "nodeagent reset --drop-secrets",
+        ).then(", once you have a copy of them")
     )
 
 

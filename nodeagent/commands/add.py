@@ -15,6 +15,7 @@ from nodeagent.commands.file_arguments import release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
+from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.core.progress import Done
@@ -112,9 +113,9 @@ def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target)
     login = new.login
     if login.user != DEFAULT_USER:
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
-        say(f"  {login.command_line(shell_command('usermod', '-aG', 'docker', login.user))}")
+        say(Fix(login.command_line(shell_command("usermod", "-aG", "docker", login.user))))
     say(f"To update your Docker context, log in once ({login.command_line()}), then:")
-    say(f"  {shell_command('docker', 'context', 'update', name, '--docker', f'host={login.url}')}")
+    say(Fix(shell_command("docker", "context", "update", name, "--docker", f"host={login.url}")))
 
 
 def _parse_target(arguments: argparse.Namespace, role: str | None) -> Target:

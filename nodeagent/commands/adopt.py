@@ -16,7 +16,8 @@ from nodeagent.commands.bootstrap import check_cluster_name, make_bootstrap
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, UsageError, own_line
+from nodeagent.core.advice import Line
+from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.ssh.login import Login
 
 if TYPE_CHECKING:
@@ -53,8 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.name is not None:
         if arguments.machines is None or arguments.spec_file or arguments.as_found:
             raise UsageError(
-                "to adopt a Swarm over SSH, run:"
-                + own_line("nodeagent adopt NAME MANAGER [--plan]")
+                "to adopt a Swarm over SSH, run:", "nodeagent adopt NAME MANAGER [--plan]"
             )
         return _run_over_ssh(arguments)
     is_switch = arguments.options or arguments.as_found
@@ -112,11 +112,15 @@ def _parse_targets(machines_or_login: str) -> tuple[Target, ...]:
     return (machine_list.Target(address, machines_or_login, address, "server"),)
 
 
-def _print_paragraph(paragraph: str) -> None:
+def _print_paragraph(paragraph: Line) -> None:
     """Print a paragraph wrapped to the terminal; an indented one gets a hanging indent."""
     import textwrap
 
     from nodeagent.core.wrap_text import columns
 
-    indent = "    " if paragraph.startswith(" ") else ""
-    say(textwrap.fill(paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False))
+    if isinstance(paragraph, str):
+        indent = "    " if paragraph.startswith(" ") else ""
+        paragraph = textwrap.fill(
+            paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False
+        )
+    say(paragraph)

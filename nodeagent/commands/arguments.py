@@ -12,7 +12,8 @@ from pathlib import Path
 
 from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, NotRootError, UsageError, own_line
+from nodeagent.core.advice import Advice, advise
+from nodeagent.core.errors import Exit, NotRootError, UsageError
 from nodeagent.core.quantities import duration_s
 
 #: Scripts can rely on these exit codes, which the commands have always had without an installation.
@@ -113,15 +114,15 @@ def require_linux(command: str) -> None:
         raise UsageError(_not_a_node_message(command))
 
 
-def _not_a_node_message(command: str) -> str:
-    advice = "run the command on a node, or see" + own_line(f"nodeagent {command} --help")
+def _not_a_node_message(command: str) -> Advice:
+    advice = advise("run the command on a node, or see", f"nodeagent {command} --help")
     if command == "validate":
-        advice = "specify a file or the cluster directory, as in" + own_line(
-            "nodeagent validate CLUSTER"
+        advice = advise(
+            "specify a file or the cluster directory, as in", "nodeagent validate CLUSTER"
         )
     elif _takes_cluster(command):
-        advice = "specify the cluster directory, as in" + own_line(f"nodeagent {command} CLUSTER")
-    return "this machine is not a node: " + advice
+        advice = advise("specify the cluster directory, as in", f"nodeagent {command} CLUSTER")
+    return advice.after("this machine is not a node: ")
 
 
 def _takes_cluster(command: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import UsageError, own_line
+from nodeagent.core.errors import UsageError
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> int:
     if Path(arguments.name).is_file():
         example = shell_command("nodeagent", "bootstrap", "demo", arguments.name)
         raise UsageError(
-            f"{arguments.name} is a file, and the cluster's name comes first:" + own_line(example)
+            f"{arguments.name} is a file, and the cluster's name comes first:", example
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
@@ -119,7 +119,7 @@ def _read_targets(
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
         bootstrap = shell_command("nodeagent", "bootstrap", directory.path, "FILE")
-        raise UsageError("name a list of machines:" + own_line(bootstrap))
+        raise UsageError("name a list of machines:", bootstrap)
     servers = [name for name in arguments.servers.split(",") if name]
     if logins := _logins(arguments):
         return machine_list.from_logins(logins, servers, directory.machines())
@@ -154,7 +154,7 @@ def check_cluster_name(name: str) -> None:
         raise UsageError(f"{name!r} is not a valid cluster name; allowed: {NAME.expected}")
 
 
-def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
+def make_bootstrap(path: Path, say: Say = say) -> Bootstrap:
     """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
     from nodeagent.commands.file_arguments import check_strictly
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import UsageError, own_line
+from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -76,8 +76,8 @@ def open_cluster(
     machines = directory.machines()
     if not machines:
         raise UsageError(
-            f"{path} has no list of machines; this adds the list, without changing running nodes:"
-            + own_line(shell_command("nodeagent", "bootstrap", directory.path, "MACHINES"))
+            f"{path} has no list of machines; this adds the list, without changing running nodes:",
+            shell_command("nodeagent", "bootstrap", directory.path, "MACHINES"),
         )
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
 
@@ -94,7 +94,7 @@ def check_node_option(arguments: argparse.Namespace) -> None:
         command = shell_command(
             "nodeagent", *arguments.command_name.split(), "CLUSTER", "--node", arguments.node
         )
-        raise UsageError("--node needs the cluster directory:" + own_line(command))
+        raise UsageError("--node needs the cluster directory:", command)
     if getattr(arguments, "cluster", False):
         raise UsageError("--node is for one node, and --cluster for all: drop one")
 

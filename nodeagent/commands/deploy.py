@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
+from nodeagent.core.advice import Say
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from nodeagent.laptop.deploy.masking import StackMask
     from nodeagent.laptop.deploy.read.project import Project
     from nodeagent.laptop.deploy.specs import StackSpecs
@@ -134,7 +133,7 @@ def _read_project(arguments: argparse.Namespace) -> Project:
     return project.scaled(dict(arguments.scale))
 
 
-def _ignore_secret_files(project: Project, files: Files, say: Callable[[str], None]) -> None:
+def _ignore_secret_files(project: Project, files: Files, say: Say) -> None:
     from nodeagent.laptop.ignore_files import keep_stack_out
 
     try:

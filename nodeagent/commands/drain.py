@@ -17,8 +17,9 @@ from nodeagent.commands.cluster_argument import (
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -82,18 +83,18 @@ def run(arguments: argparse.Namespace) -> int:
     back = shell_command("sudo", "nodeagent", "drain", "--back", node)
     force = shell_command("sudo", "nodeagent", "drain", "--force", node)
     if answer.state == "done":
-        say(f"{answer.message}; to end that:" + own_line(back))
+        say(advise(f"{answer.message}; to end that:", back))
         return Exit.OK
     if answer.state == "stopped":
         drainer.cancel_request()
         if objection := data_objection(answer.local_data):
-            advice = "To drain it regardless:" + own_line(force)
+            advice = advise("To drain it regardless:", force)
             say(objection.describe(advice, drainer.spec.cluster))
             return Exit.BLOCKED
         say(f"{node} keeps its tasks: {answer.message}")
-        say("correct that; or:" + own_line(force))
+        say(advise("correct that; or:", force))
         return Exit.BLOCKED
-    say(f"{answer.message}; the drain continues; to cancel it:" + own_line(back))
+    say(advise(f"{answer.message}; the drain continues; to cancel it:", back))
     return Exit.WAITING
 
 
@@ -114,7 +115,7 @@ def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | 
     if node is None:
         options = ["--back"] if arguments.back else []
         drain = shell_command("nodeagent", "drain", cluster.directory.path, *options, "NODE")
-        raise UsageError("name the node:" + own_line(drain))
+        raise UsageError("name the node:", drain)
     return drain_node(
         cluster,
         node,
@@ -135,12 +136,10 @@ def _check_can_drain(drainer: DrainClient) -> None:
     if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
         raise RefusedError("a classic Swarm moves no containers: start them elsewhere yourself")
     if not drainer.is_drain_supported():
-        raise RefusedError(
-            "no running server can move tasks: see" + own_line("nodeagent status --cluster")
-        )
+        raise RefusedError("no running server can move tasks: see", "nodeagent status --cluster")
     if not drainer.machine_id() and drainer.current_request() is None:
         raise RefusedError(
-            f"this cluster has no running node {node}: see" + own_line("nodeagent status --cluster")
+            f"this cluster has no running node {node}: see", "nodeagent status --cluster"
         )
 
 

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_command
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
-from nodeagent.core.errors import Exit, own_line
+from nodeagent.core.errors import Exit
 from nodeagent.core.quantities import format_duration
 from nodeagent.core.tables import table_lines
 from nodeagent.core.wrap_text import columns
@@ -66,13 +67,13 @@ def run(arguments: argparse.Namespace) -> int:
         print(json.dumps(one_line_each(listed), indent=2))
     elif not (overview.services or usage):
         deploy = shell_command("nodeagent", "deploy", directory, "FILE")
-        say("Nothing is deployed. To deploy a stack, run:" + own_line(deploy))
+        say(advise("Nothing is deployed. To deploy a stack, run:", deploy))
     else:
         tables = _usage_tables(overview, usage) if usage else _tables(overview)
         print("\n\n".join("\n".join(table) for table in tables))
         if failing := [each.name for each in overview.services if _needs_diagnosis(each)]:
             diagnose = shell_command("nodeagent", "diagnose", directory, failing[0])
-            say("\nTo see why, run:" + own_line(diagnose))
+            say(advise("\nTo see why, run:", diagnose))
     if overview.volumes_error:
         say_on_stderr(f"nodeagent: {overview.volumes_error}")
         return Exit.WAITING

@@ -15,8 +15,9 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
+from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
-from nodeagent.core.errors import Exit, UsageError, own_line
+from nodeagent.core.errors import Exit, UsageError
 
 
 def add_to(commands: Any) -> None:
@@ -65,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
     copies = recovery_changes.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
     request = recover.RecoveryRequest(copies, gone_servers, arguments.rejoin)
-    is_done = recover.run(host, request, is_plan=not arguments.yes)
+    is_done = recover.run(host, request, say, is_plan=not arguments.yes)
     return Exit.OK if is_done or arguments.plan else Exit.BLOCKED
 
 
@@ -79,7 +80,8 @@ def _recover_over_ssh(arguments: argparse.Namespace) -> int:
     if is_node() and not arguments.directory.is_dir():
         raise UsageError(
             f"there is no directory {arguments.directory}: run this on your computer. If the "
-            "cluster has no directory, run this on a server:" + own_line("sudo nodeagent recover")
+            "cluster has no directory, run this on a server:",
+            "sudo nodeagent recover",
         )
     request = recover.RecoverRequest(
         release_reader(None), arguments.gone, is_plan=arguments.plan, is_confirmed=arguments.yes

@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 from nodeagent.commands.cluster_argument import is_cluster_directory, open_cluster
 from nodeagent.commands.command_table import PUBLIC_COMMANDS
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, UsageError, own_line
+from nodeagent.core.errors import Exit, UsageError
 
 STATE_AFTER = {"pause": "paused", "resume": "not paused"}
 OPTIONS_WITH_PATH = ("--merge", "--restore", "--root", "--secrets", "--spec", "--svg")
@@ -50,7 +51,7 @@ class Relay(NamedTuple):
             if command == "pause":
                 option = ["--node", self.node] if self.node else []
                 resume = shell_command("nodeagent", "resume", cluster.directory.path, *option)
-                cluster.say("To end the pause:" + own_line(resume))
+                cluster.say(advise("To end the pause:", resume))
             return exit_code
 
         machine = machines[0] if self.node else find_server(cluster)[0]
@@ -64,7 +65,7 @@ class Relay(NamedTuple):
         exit_code = relay.run_on(cluster, machine, words)
         if subcommand == "rotate" and exit_code == Exit.OK:
             push = shell_command("nodeagent", "push", cluster.directory.path)
-            cluster.say("To renew the directory's keys and user-data:" + own_line(push))
+            cluster.say(advise("To renew the directory's keys and user-data:", push))
         return exit_code
 
 
@@ -126,6 +127,4 @@ def _refusal(relay: Relay) -> UsageError:
     values = {"CLUSTER": shell_command(relay.directory), "NODE": shell_command(*node) or "NODE"}
     command = re.sub("CLUSTER|NODE", lambda found: values[found[0]], command) or on_node
     name = "secrets new" if name == "secrets" else name
-    return UsageError(
-        f"{name} does not take a cluster directory; for a cluster, run:" + own_line(command)
-    )
+    return UsageError(f"{name} does not take a cluster directory; for a cluster, run:", command)

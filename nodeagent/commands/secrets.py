@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
+from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
@@ -111,7 +112,7 @@ def run_rotate(arguments: argparse.Namespace) -> int:
     spec, host = _secured_server("secrets rotate")
     from nodeagent.agent.operations.secrets import Rotation
 
-    Rotation(spec, host, _say, arguments.without).run(arguments.what)
+    Rotation(spec, host, say, arguments.without).run(arguments.what)
     return Exit.OK
 
 
@@ -121,7 +122,7 @@ def run_forget(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.steps.acls import forget_now
 
     confirm_forget(arguments)
-    forget_now(spec, host, arguments.node, _say)
+    forget_now(spec, host, arguments.node, say)
     return Exit.OK
 
 
@@ -143,7 +144,3 @@ def _secured_server(command: str) -> tuple[Spec, Host]:
     if not (node.is_server and node.is_secured):
         raise UsageError("only a server of a secured cluster can do that: run it on one")
     return node, local_host()
-
-
-def _say(line: str) -> None:
-    print(line, flush=True)

@@ -27,7 +27,7 @@ from nodeagent.commands.cluster_argument import (
 )
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, UsageError, own_line
+from nodeagent.core.errors import Exit, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 if TYPE_CHECKING:
@@ -172,9 +172,7 @@ def _status_source(arguments: argparse.Namespace) -> _StatusSource:
     check_node_option(arguments)
     is_of_all_nodes = arguments.cluster or (arguments.directory and arguments.node is None)
     if arguments.steps and is_of_all_nodes:
-        raise UsageError(
-            "--steps is for one node:" + own_line("nodeagent status CLUSTER --node NAME --steps")
-        )
+        raise UsageError("--steps is for one node:", "nodeagent status CLUSTER --node NAME --steps")
     if arguments.directory is not None:
         return _remote_status_source(arguments)
     if arguments.cluster:

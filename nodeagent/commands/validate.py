@@ -21,7 +21,7 @@ from nodeagent.commands.arguments import require_installation
 from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, Problem, SpecError, UsageError, own_line
+from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml
@@ -151,8 +151,8 @@ def _validate_file(file: Path, arguments: argparse.Namespace) -> None:
         if first.path or first.hint or file.suffix not in (".txt", ".ini", ".csv"):
             raise
         command = shell_command("nodeagent", "validate", "--machines", file)
-        hint = "for a list of machines:" + own_line(command)
-        raise SpecError((first._replace(hint=hint), *others)) from error
+        first = first._replace(hint="for a list of machines:", command=command)
+        raise SpecError((first, *others)) from error
     file_name = input_file.display_name(file)
     if arguments.must_try_files:
         verify_file_digests(loaded_spec, file_name)
@@ -205,13 +205,12 @@ def _load_cluster_file(file: Path) -> Cluster:
     # Rules for several keys are checked only in a complete file.
     problems = _problems_in(partial, ADDED_BY_BOOTSTRAP)
     message = f"lacks {', '.join(missing)}: bootstrap adds what is missing, but user-data needs it"
-    hint = "for bootstrap, save it as NAME/cluster.yaml, and run" + own_line(
-        "nodeagent validate NAME"
-    )
+    hint = "for bootstrap, save it as NAME/cluster.yaml, and run"
+    command = "nodeagent validate NAME"
     if file.name == "cluster.yaml":
         command = shell_command("nodeagent", "validate", file.parent)
-        hint = "for bootstrap, check its directory:" + own_line(command)
-    raise SpecError((*problems, Problem(str(file), None, "", message, hint)))
+        hint = "for bootstrap, check its directory:"
+    raise SpecError((*problems, Problem(str(file), None, "", message, hint, command)))
 
 
 def _can_be_read_again(file: Path) -> bool:

@@ -9,7 +9,7 @@
                                                                    and push again
 
 Whoever gives the advice says what is a command. Nothing is inferred from a text. The records cross
-machines through core/json_records.py; apply `map(one_line)` to what a node has sent.
+machines through core/json_records.py; apply `printable` to what a node has sent.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Literal, NoReturn
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 Risk = Literal[
@@ -124,6 +125,7 @@ class Advice:
 
 #: What can be printed. A `Fix` is an indented command, in both layouts.
 Line = str | Fix | Advice
+Say = Callable[[Line], None]  # prints a line for the operator
 
 
 def advise(sentence: Line, *commands: str | Fix) -> Advice:
@@ -140,6 +142,16 @@ def join_lines(lines: Iterable[Line]) -> Advice:
     """Return the lines as one record."""
     first, *rest = [*lines] or [""]
     return advise(first).below(*rest)
+
+
+def printable(line: Line) -> Advice:
+    """Apply `one_line` to each text, for advice that contains what a node has sent."""
+    return advise(line).map(one_line)
+
+
+def as_text(line: Line) -> str:
+    """Return what a pipe receives."""
+    return line if isinstance(line, str) else str(advise(line))
 
 
 def render(advice: Line, columns: int, indent: str = "") -> list[str]:

@@ -1,4 +1,4 @@
-"""The program's exceptions and exit codes, the layout of their messages, and `Secret`.
+"""The program's exceptions and exit codes, and `Secret`.
 
 Which class to raise depends on who can fix the problem:
 
@@ -6,9 +6,8 @@ Which class to raise depends on who can fix the problem:
 - the operator, in another way: `UsageError`, `RefusedError` or `NotRootError`;
 - nobody, because it may be transient: `HostError`. The agent's loop reports it and tries again.
 
-The text is one message for the operator, with the command that helps if there is one. `cli.py`
-prints it and exits with `exit_code`. Append the command with `+ own_line(command)`, so that a
-terminal shows it on a line of its own.
+Each carries an `Advice` (core/advice.py) for the operator, with the command that helps if there is
+one: `RefusedError(sentence, command)`. `cli.py` prints it and exits with `exit_code`.
 
 All other exceptions are bugs and show a traceback.
 """
@@ -19,11 +18,10 @@ import enum
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
-if TYPE_CHECKING:  # the helper process imports this module, and needs no paths
-    from collections.abc import Iterable
+if TYPE_CHECKING:  # the helper process imports this module, and mostly needs none of these
     from pathlib import Path
 
-MIN_LONG_HINT_CHARACTERS = 40
+    from nodeagent.core.advice import Advice, Line
 
 
 class Exit(enum.IntEnum):
@@ -40,66 +38,26 @@ class Exit(enum.IntEnum):
     BAD_SPEC = 78  # EX_CONFIG of sysexits.h
 
 
-class Message(str):
-    """A text that a terminal shows on more lines than a pipe, the journal or another node gets.
-
-    `+`, `str()` and `join_messages` keep the terminal's layout. An f-string drops it.
-    """
-
-    on_terminal: str
-    ends_line: bool  # on a terminal, whatever follows begins a new line
-
-    @classmethod
-    def of(cls, text: str, on_terminal: str, *, ends_line: bool) -> Message:
-        message = cls(text)
-        message.on_terminal = on_terminal
-        message.ends_line = ends_line
-        return message
-
-    def __str__(self) -> str:
-        return self
-
-    def __add__(self, other: str) -> str:
-        if not other:
-            return self
-        rest = for_terminal(other)
-        if self.ends_line and not rest.startswith("\n"):
-            rest = f"\n  {rest.lstrip(',;:. ')}"
-        ends_line = isinstance(other, Message) and other.ends_line
-        return Message.of(f"{self}{other}", self.on_terminal + rest, ends_line=ends_line)
-
-    def __radd__(self, other: str) -> str:
-        return Message.of(other, other, ends_line=False) + self
-
-
 def own_line(command: str) -> str:
-    """Return a command to append to a sentence: after a space, or on a terminal below it."""
-    return Message.of(f" {command}", f"\n    {command}", ends_line=True)
-
-
-def in_parentheses(hint: str) -> str:
-    """Return a hint to append to a sentence. A terminal gets a long one, or a command, below it."""
-    if isinstance(hint, Message) or len(hint) >= MIN_LONG_HINT_CHARACTERS:
-        return Message.of(f" ({hint})", f"\n  {for_terminal(hint)}", ends_line=True)
-    return f" ({hint})" if hint else ""
-
-
-def join_messages(separator: str, messages: Iterable[str]) -> str:
-    """Like `separator.join`, which would drop the terminal's layout."""
-    joined = ""
-    for position, message in enumerate(messages):
-        joined += separator + message if position else message
-    return joined
-
-
-def for_terminal(text: str) -> str:
-    return text.on_terminal if isinstance(text, Message) else text
+    """Deprecated: pass the command to the exception, or to `advise`."""
+    return f" {command}"
 
 
 class NodeagentError(Exception):
     """An error with a message for the operator and an exit code for the calling process."""
 
     exit_code = Exit.BUG
+
+    def __init__(self, problem: Line | list[Line], *commands: str) -> None:
+        """`problem` is a sentence that ends with the commands, or several lines."""
+        from nodeagent.core.advice import advise, join_lines
+
+        sentence = join_lines(problem) if isinstance(problem, list) else problem
+        self.advice = advise(sentence, *commands)
+        super().__init__(str(self.advice))
+
+    def __str__(self) -> str:
+        return str(self.advice)
 
 
 class Problem(NamedTuple):
@@ -110,11 +68,19 @@ class Problem(NamedTuple):
     path: str  # the key it concerns, as `consul.image`; "" for the whole file
     message: str  # what is wrong, worded to follow the key or the file's name
     hint: str = ""  # what to do about it
+    command: str = ""  # with which the hint ends
 
-    def __str__(self) -> str:
+    @property
+    def advice(self) -> Advice:
+        from nodeagent.core.advice import advise
+
         location = f"{self.file}:{self.line}" if self.line else self.file
         subject = f"{self.path}: " if self.path else ""
-        return f"{location}: {subject}{self.message}" + in_parentheses(self.hint)
+        hint = advise(self.hint, self.command) if self.command else self.hint
+        return advise(f"{location}: {subject}{self.message}").with_hint(hint)
+
+    def __str__(self) -> str:
+        return str(self.advice)
 
 
 class SpecError(NodeagentError):
@@ -123,7 +89,7 @@ class SpecError(NodeagentError):
     exit_code = Exit.BAD_SPEC
 
     def __init__(self, problems: tuple[Problem, ...]) -> None:
-        super().__init__(join_messages("\n", map(str, problems)))
+        super().__init__([problem.advice for problem in problems])
         self.problems = problems
 
     @property
@@ -145,11 +111,13 @@ class RefusedError(NodeagentError):
 
     exit_code = Exit.BLOCKED
 
-    def __init__(self, problem: str, *, fix: str = "") -> None:
+    def __init__(self, problem: Line | list[Line], *commands: str, fix: str = "") -> None:
         """Pass `fix` separately where the refusal can block a step, which shows the two apart."""
-        super().__init__(f"{problem}: {fix}" if fix else problem)
-        self.problem = problem
+        super().__init__(problem, *commands)
+        self.problem = str(self.advice)
         self.fix = fix
+        if fix:
+            self.advice = self.advice.then(f": {fix}")
 
 
 class NotConfirmed(RefusedError):
@@ -181,10 +149,12 @@ class HostError(NodeagentError):
         operation: str,
         target: str | Path,
         cause: object,
-        hint: str = "",
+        hint: Line = "",
         retry_after_s: float = 0.0,
     ) -> None:
         """`retry_after_s` is how long the other side has asked us to wait."""
+        from nodeagent.core.advice import advise
+
         self.retry_after_s = retry_after_s
         self.operation = operation
         self.target = str(target)
@@ -194,8 +164,8 @@ class HostError(NodeagentError):
         words = re.sub(r" at 0x[0-9a-f]+", "", text).split()
         self.cause = " ".join(words) or type(cause).__name__
         self.hint = hint
-        message = f"could not {operation} {self.target}: {self.cause}" + in_parentheses(hint)
-        super().__init__(message.replace("\n", " ") if "\n" in message else message)
+        advice = advise(f"could not {operation} {self.target}: {self.cause}").with_hint(hint)
+        super().__init__(advice.map(lambda text: text.replace("\n", " ")))
 
 
 class RetryPostponed(HostError):
@@ -255,13 +225,12 @@ class WrongMachine(HostError, RefusedError):
 
     exit_code = Exit.BLOCKED
 
-    def __init__(self, name: str, problem: str, fix: str) -> None:
+    def __init__(self, name: str, problem: str, fix: Line) -> None:
         """`problem` is worded to follow the machine's name."""
-        super().__init__("work on", name, f"it {problem}", fix)
-        self._message = f"{name} {problem}: " + fix
+        from nodeagent.core.advice import advise
 
-    def __str__(self) -> str:
-        return self._message
+        super().__init__("work on", name, f"it {problem}", fix)
+        self.advice = advise(fix).after(f"{name} {problem}: ")
 
 
 def without_tokens(text: str) -> str:

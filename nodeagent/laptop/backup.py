@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.ignore_files import keep_out
 from nodeagent.laptop.ignore_patterns import Wildcard
@@ -38,7 +37,7 @@ def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
     """Download a backup, by default the newest, and print its path and which key decrypts it."""
     path = download(cluster, name or newest_name(cluster), directory, cluster.machines)
     print(path, flush=True)
-    print(renewal.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
+    (cluster.say_aside or cluster.say)(renewal.describe_for_backup(cluster.directory, LocalPki()))
 
 
 def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
@@ -80,7 +79,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     names = backup_names.backup_names([backup.name for backup in listing.backups])
     if not names:
         command = shell_command("nodeagent", "backup", cluster.directory.path, "--now")
-        raise RefusedError(f"{machine.name} knows of no backup: take one with" + own_line(command))
+        raise RefusedError(f"{machine.name} knows of no backup: take one with", command)
     return names[-1]
 
 

@@ -10,7 +10,7 @@ from typing import IO
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import ModesIgnored, UsageError, own_line
+from nodeagent.core.errors import ModesIgnored, UsageError
 from nodeagent.laptop.ignore_files import keep_out, with_temporary
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.relay import run_on
@@ -53,7 +53,7 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
         on_node = shell_command(
             "nodeagent", "ssh", cluster.directory.path, machine.name, "--", "nodeagent", *command
         )
-        raise UsageError(f"{problem}; for files on {machine.name}:" + own_line(on_node))
+        raise UsageError(f"{problem}; for files on {machine.name}:", on_node)
     command[position] = command[position].removesuffix(file) + "/dev/stdin"
     with stdin:
         return run_on(cluster, machine, command, stdin)

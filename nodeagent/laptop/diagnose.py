@@ -628,7 +628,7 @@ def _error_evidence(machine: Target, error: HostError) -> str:
     """Describe the error; the hint of a LoginError is left out, because it is the fix."""
     if isinstance(error, LoginError):
         return one_line(f"{machine.name}: {error.cause}")
-    return describe_error(machine, error)
+    return str(describe_error(machine, error))
 
 
 def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: ClusterStatus) -> bool:
@@ -885,5 +885,10 @@ def _finding_as_json(each: ClusterFinding) -> JsonObject:
 def _node_as_json(machine: Target, answer: NodeReport | HostError) -> JsonObject:
     entry = {"name": machine.name, "login": machine.ssh}
     if isinstance(answer, HostError):
-        return {**entry, "outcome": "", "error": describe_error(machine, answer), "report": None}
+        return {
+            **entry,
+            "outcome": "",
+            "error": str(describe_error(machine, answer)),
+            "report": None,
+        }
     return {**entry, "outcome": answer.verdict.outcome, "error": "", "report": answer.data}

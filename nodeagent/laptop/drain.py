@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import NodeUses
@@ -59,7 +59,8 @@ def _check_data(cluster: RemoteCluster, server: Target, machine: Target) -> None
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
         raise RefusedError(
             f"{machine.name} was not drained, because no manager of the Swarm can say which "
-            f"services have data on it: see" + own_line(diagnose)
+            f"services have data on it: see",
+            diagnose,
         )
 
 
@@ -75,5 +76,5 @@ def _node_name(
     is_known = may_be_gone or any(node.name == node_name for node in state.nodes)
     if not is_known or not re.fullmatch(NODE_NAME_PATTERN, node_name):  # it could be an option
         command = shell_command("nodeagent", "status", cluster.directory.path)
-        raise RefusedError(f"no node is called {name!r}: see" + own_line(command))
+        raise RefusedError(f"no node is called {name!r}: see", command)
     return node_name

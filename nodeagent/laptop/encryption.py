@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.ssh.cluster import RemoteCluster, relay_command
 from nodeagent.laptop.status import find_server
@@ -25,7 +25,8 @@ def check_is_off(directory: ClusterDirectory) -> None:
         push = shell_command("nodeagent", "push", directory.path)
         raise RefusedError(
             "the Swarm's nodes would not reach each other meanwhile: first set network.encryption "
-            f"to off in {directory.cluster_yaml().path}, and run" + own_line(push)
+            f"to off in {directory.cluster_yaml().path}, and run",
+            push,
         )
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Say, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Problem, Secret, SpecError, own_line
+from nodeagent.core.errors import Problem, Secret, SpecError
 from nodeagent.laptop.directory.directory import HEARTBEAT_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.restic_credentials import DIGEST_SCRIPT
@@ -47,7 +47,7 @@ def push_url(
     cluster: Cluster,
     shell: RemoteShell,
     server: Target,
-    say: Callable[[str], None],
+    say: Say,
     *,
     is_plan: bool = False,
 ) -> bool:
@@ -69,7 +69,7 @@ def push_url(
     )
     status = shell_command("nodeagent", "status", directory.path)
     say(
-        "The heartbeat has a new address. To see its calls:" + own_line(status)
+        advise("The heartbeat has a new address. To see its calls:", status)
         if text
         else "The heartbeat is off."
     )

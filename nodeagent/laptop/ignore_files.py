@@ -11,11 +11,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
+from nodeagent.core.advice import Say, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, own_line
+from nodeagent.core.errors import HostError
 from nodeagent.laptop.ignore_patterns import (
     DOCKERIGNORE,
     GITIGNORE,
@@ -28,8 +29,6 @@ from nodeagent.laptop.ignore_patterns import (
 from nodeagent.machine import git
 from nodeagent.machine.linux.files import TEMPORARY_FILES
 from nodeagent.machine.protocols import Files
-
-Say = Callable[[str], None]
 
 _DOCKERFILE = re.compile(r"(?i).*(docker|container)file.*")
 _STACK_FILE = re.compile(r"(.*[._-])?(compose|stack)([._-].*)?\.ya?ml")
@@ -169,13 +168,12 @@ def _warn_if_tracked(files: Files, paths: Sequence[Private], say: Say) -> None:
         names = [os.path.relpath(file, directory) for file in tracked]
         if re.search(r"[*?[\\:]", "".join(names)):
             options.append("--literal-pathspecs")
-        say(
-            one_line(
-                f"Warning: git already tracks {_join(names)}, so .gitignore has no "
-                "effect, and any secret that was committed stays in the history. To stop tracking:"
-            )
-            + own_line(shell_command("git", *options, "rm", "--cached", "--force", "--", *names))
+        warning = one_line(
+            f"Warning: git already tracks {_join(names)}, so .gitignore has no "
+            "effect, and any secret that was committed stays in the history. To stop tracking:"
         )
+        untrack = shell_command("git", *options, "rm", "--cached", "--force", "--", *names)
+        say(advise(warning, untrack))
 
 
 # -- Which ignore files apply to a path

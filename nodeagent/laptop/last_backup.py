@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop import backup, ignore_files
@@ -112,9 +113,9 @@ def _check(directory: ClusterDirectory, path: Path, pki: Pki) -> None:
 
 def _refusal(cluster: RemoteCluster, holders: Sequence[Target]) -> RefusedError:
     ssh = partial(shell_command, "nodeagent", "ssh", cluster.directory.path)
-    lines = [
+    lines: list[Line] = [
         f"nothing was removed, because no backup could be saved in {folder(cluster.directory)}.",
         "Fix the cause above, and run this again. If all backups are damaged, first delete them:",
-        *(f"  {ssh(each.name, '--', 'rm', '-r', paths.BACKUPS)}" for each in holders),
+        *(Fix(ssh(each.name, "--", "rm", "-r", paths.BACKUPS)) for each in holders),
     ]
-    return RefusedError("\n".join(lines))
+    return RefusedError(lines)

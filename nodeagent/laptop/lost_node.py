@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
 from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -94,7 +94,8 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
         recover = shell_command("nodeagent", "recover", cluster.directory.path)
         raise RefusedError(
             f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
-            f"that are off. If they are lost, run:" + own_line(recover)
+            f"that are off. If they are lost, run:",
+            recover,
         )
     raise RefusedError(
         f"the cluster says that {name} is running, so nothing was changed: if you have just "

@@ -18,13 +18,13 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import (
     Exit,
     HostError,
     NodeagentError,
     RefusedError,
-    own_line,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
@@ -347,7 +347,8 @@ class Maintenance:
         status = shell_command("nodeagent", "status", self.cluster.directory.path, "--watch")
         raise RefusedError(
             f"{outage.machine.name} was not changed, because {shown or 'the lock is contended'}: "
-            f"run this again when that has ended. To follow it:" + own_line(status)
+            f"run this again when that has ended. To follow it:",
+            status,
         )
 
     def _has_to_wait(self, outage: Outage, holder: Holder) -> bool:
@@ -374,8 +375,7 @@ class Maintenance:
         directory = str(self.cluster.directory.path)
         command = command_to_finish(holder.purpose, directory, earlier.name)
         raise RefusedError(
-            f"{holder.summary}, which has not finished: add --force, or first run"
-            + own_line(command)
+            f"{holder.summary}, which has not finished: add --force, or first run", command
         )
 
     def _earlier_services(self, outage: Outage, text: str) -> tuple[str, ...]:
@@ -390,7 +390,7 @@ class Maintenance:
         try:
             self._wait_for_services(record.ids, context)
         except ServicesDown as error:
-            raise RefusedError(f"{error}\nThen run this again, or add --force.") from error
+            raise RefusedError([error.advice, "Then run this again, or add --force."]) from error
         return ()
 
     def _acquire(self, outage: Outage, lock: MaintenanceLock) -> bool:
@@ -478,9 +478,7 @@ class Maintenance:
             self.cluster.say(problem)
             return
         force = shell_command("nodeagent", "drain", self.cluster.directory.path, name, "--force")
-        raise RefusedError(
-            f"{problem}. It was not changed; correct that, or first run" + own_line(force)
-        )
+        raise RefusedError(f"{problem}. It was not changed; correct that, or first run", force)
 
     def _undrain(self, machine: Target) -> None:
         result = self.call(machine, UNDRAIN_SCRIPT)
@@ -555,12 +553,12 @@ class Maintenance:
         states = node_state.answered(node_state.read_states(self.cluster, [machine]))
         return machine not in states or states[machine].is_drained_by_push
 
-    def _describe_withdrawn(self, service: str, node: SwarmNode) -> str:
+    def _describe_withdrawn(self, service: str, node: SwarmNode) -> Line:
         line = one_line(f"{service} is not waited for: it needs {node.name}, which is")
         if node.availability == "active":
             return f"{line} down."
         back = shell_command("nodeagent", "drain", self.cluster.directory.path, node.name, "--back")
-        return f"{line} drained. To end that, run:" + own_line(back)
+        return advise(f"{line} drained. To end that, run:", back)
 
 
 def _is_drained_on_request(node: SwarmNode) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.machines.machine_list import Target
@@ -17,7 +18,7 @@ from nodeagent.shared.records.kv_keys import keys_of
 
 
 def check(
-    cluster: RemoteCluster, running_servers: Sequence[Target], first_step: Sequence[str] = ()
+    cluster: RemoteCluster, running_servers: Sequence[Target], first_step: Sequence[Line] = ()
 ) -> None:
     """Raise RefusedError if one of these servers cannot send the state.
 
@@ -39,11 +40,11 @@ def check(
         *first_step,
         *upgrade_advice(str(cluster.directory.path), FIXED_VERSION),
     ]
-    raise RefusedError("\n".join(lines))
+    raise RefusedError(lines)
 
 
 def check_replacement(cluster: RemoteCluster, running_servers: Sequence[Target], lost: str) -> None:
     """Like `check`. No Engine may restart for its upgrade while the lost server has a vote."""
     remove = shell_command("nodeagent", "remove", cluster.directory.path, lost, "--destroyed")
     heading = f"First remove {lost}. After the upgrade, run this again with --role server."
-    check(cluster, running_servers, [heading, f"  {remove}"])
+    check(cluster, running_servers, [heading, Fix(remove)])

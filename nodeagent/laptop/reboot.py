@@ -12,8 +12,9 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, own_line
+from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption
@@ -122,10 +123,9 @@ def _begin_or_continue(maintenance: Maintenance, machines: Sequence[Target]) -> 
     reboot = shell_command("nodeagent", "reboot", cluster.directory.path, *left)
     delete = shell_command("nodeagent", "consul", cluster.directory.path, "kv", "delete", key)
     raise RefusedError(
-        "an earlier reboot of other nodes has not finished. To continue it, run:"
-        + own_line(reboot)
-        + "\nTo abandon it, run:"
-        + own_line(delete)
+        advise(
+            "an earlier reboot of other nodes has not finished. To continue it, run:", reboot
+        ).below(advise("To abandon it, run:", delete))
     )
 
 
@@ -167,9 +167,7 @@ def _reboot_all(maintenance: Maintenance, outages: Sequence[Outage], reboots: _R
             command = shell_command(
                 "nodeagent", "reboot", maintenance.cluster.directory.path, *names
             )
-            maintenance.cluster.say(
-                "The reboots have stopped. To continue, run:" + own_line(command)
-            )
+            maintenance.cluster.say(advise("The reboots have stopped. To continue, run:", command))
             raise
 
 
@@ -215,6 +213,4 @@ def _wait_for_other_boot(
 
 def _not_back_error(cluster: RemoteCluster, machine: Target, problem: str) -> RefusedError:
     diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
-    return RefusedError(
-        f"{machine.name} is not back from its reboot: {problem}; see" + own_line(diagnose)
-    )
+    return RefusedError(f"{machine.name} is not back from its reboot: {problem}; see", diagnose)

@@ -8,8 +8,9 @@ from functools import partial
 from typing import IO
 
 from nodeagent.core import paths, wrap_text
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NotConfirmed, own_line
+from nodeagent.core.errors import Exit, HostError, NotConfirmed
 from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
@@ -115,7 +116,6 @@ def _find_server(cluster: RemoteCluster) -> Target:
         command = shell_command(
             "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
         )
-        error.lines.append(
-            "If all are lost, list new machines in a file, and run:" + own_line(command)
-        )
+        advice = advise("If all are lost, list new machines in a file, and run:", command)
+        error.advice = error.advice.indented(advice)
         raise

@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine, own_line
+from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, lost_node, volumes
@@ -62,7 +63,7 @@ def run(pusher: Pusher, request: RemoveRequest) -> None:
     else:
         again = shell_command("nodeagent", "remove", cluster.directory.path, name, "--destroyed")
         cluster.say(
-            f"{name} is off the list, but is still a member. To remove it later:" + own_line(again)
+            advise(f"{name} is off the list, but is still a member. To remove it later:", again)
         )
 
 
@@ -157,12 +158,12 @@ def _wait_until_removed(cluster: RemoteCluster, name: str, *, is_classic: bool) 
         lost = lost_node.ask_about_lost_node(cluster, name)
         if lost.has_quorum and (lost.is_swarm_listed or is_classic) and not lost.entries:
             return
-    hint = "see" + own_line(shell_command("nodeagent", "diagnose", cluster.directory.path))
+    hint = advise("see", shell_command("nodeagent", "diagnose", cluster.directory.path))
     raise HostError("remove", name, "the servers have not removed it yet", hint)
 
 
 def _show_data(cluster: RemoteCluster, request: RemoveRequest, lost: LostNode | None) -> None:
-    lines = list(lost.describe_data()) if lost else []
+    lines: list[Line] = list(lost.describe_data()) if lost else []
     if request.is_plan:
         lines += volumes.describe_backups_of(cluster, request.name)
     for line in lines:
@@ -176,7 +177,7 @@ def _show_restore_commands(cluster: RemoteCluster, name: str) -> None:
         listing = disruption.ask_servers(cluster, servers).listing
     except HostError:
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
-        cluster.say(f"If {name} had volumes, see:" + own_line(diagnose))
+        cluster.say(advise(f"If {name} had volumes, see:", diagnose))
         return
     locations = volumes.read_locations(cluster, servers, listing)
     onto = next(iter(pins.suitable_nodes([], listing.nodes)), "NODE")
@@ -210,7 +211,8 @@ def _check_answers(
 def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
     return RefusedError(
         f"{machine.name} is the only server: first add another one, or remove the whole "
-        f"cluster with" + own_line(shell_command("nodeagent", "uninstall", cluster.directory.path))
+        f"cluster with",
+        shell_command("nodeagent", "uninstall", cluster.directory.path),
     )
 
 
@@ -380,5 +382,5 @@ class _Removal:
         except NodeagentError as error:
             push = shell_command("nodeagent", "push", cluster.directory.path)
             cluster.say(
-                f"{error}; if {self.machine.name} is to stay in the cluster, run:" + own_line(push)
+                advise(f"{error}; if {self.machine.name} is to stay in the cluster, run:", push)
             )

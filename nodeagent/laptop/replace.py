@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from nodeagent.core.advice import Line
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import new_managers, volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
@@ -78,15 +79,14 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             "nodeagent", "restore", cluster.directory.path, "--machines", "FILE"
         )
         raise RefusedError(
-            f"{old.name} is the only server, so a new one needs the cluster's backup:"
-            + own_line(restore)
+            f"{old.name} is the only server, so a new one needs the cluster's backup:", restore
         )
     if old.login[1:] != new.login[1:]:
         answers = cluster.inspector.inspect_reachable([old])
         if any(facts.is_node for facts in answers.values()):
             raise RefusedError(
-                f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it:"
-                + own_line(shell_command("nodeagent", "remove", cluster.directory.path, old.name))
+                f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it:",
+                shell_command("nodeagent", "remove", cluster.directory.path, old.name),
             )
 
 
@@ -138,7 +138,7 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
     return servers[0]
 
 
-def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:
+def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[Line]:
     """Return the lines that say which data was on the old machine, and how to restore it."""
     lines = list(lost.describe_data())
     restores = list(volumes.describe_backups_of(cluster, lost.name, onto=lost.name))
@@ -147,7 +147,7 @@ def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:
     elif lines:
         lines.append("A task that starts on the new machine does not find that data.")
         lines.append(f"nodeagent has no backup of the volumes of {lost.name}.")
-    return lines + restores
+    return [*lines, *restores]
 
 
 def _trust_new_host_key(cluster: RemoteCluster, new: Target) -> MachineFacts:
@@ -172,7 +172,8 @@ def _check_is_new(new: Target, facts: MachineFacts) -> None:
         command = new.login.command_line(shell_command("hostnamectl", "set-hostname", new.name))
         raise RefusedError(
             f"the machine at {new.ssh} is called {facts.hostname!r}, and needs the host name of "
-            f"the one that it replaces:" + own_line(command)
+            f"the one that it replaces:",
+            command,
         )
 
 

@@ -7,8 +7,9 @@ import re
 from pathlib import Path
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, Problem, SpecError, own_line
+from nodeagent.core.errors import HostError, Problem, SpecError
 from nodeagent.laptop.deploy.read.variables import read_env_file, read_text
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -109,7 +110,7 @@ def try_storage(
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
         push = shell_command("nodeagent", "push", cluster.directory.path)
-        hint = f"correct {files}, and run:" + own_line(push)
+        hint = advise(f"correct {files}, and run:", push)
         raise HostError("use", "the storage", failure_cause(result), hint)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -155,10 +156,14 @@ class ClusterRestore:
             if server.name in answers and answers[server.name].is_node:
                 rehearse = shell_command(*self.command, *self.selection.words, "--rehearse")
                 raise RefusedError(
-                    f"{server.name} still runs at {server.ssh}, and two clusters would fight over "
-                    "the workers and the storage. Continue from that server, which has newer data "
-                    "than any backup (docs/restore.md), or power it off permanently.\n"
-                    f"To restore beside it, as a rehearsal:\n  {rehearse}"
+                    [
+                        f"{server.name} still runs at {server.ssh}, and two clusters would "
+                        "fight over the workers and the storage. Continue from that server, which "
+                        "has newer data than any backup (docs/restore.md), or power it off "
+                        "permanently.",
+                        "To restore beside it, as a rehearsal:",
+                        Fix(rehearse),
+                    ]
                 )
 
     def _write_rehearsal_directory(self) -> None:
@@ -193,10 +198,12 @@ class ClusterRestore:
             is_isolated = spec.parse(machine.spec, f"the spec of {name}", spec.Spec).is_isolated
             if is_isolated != self.is_isolated:
                 raise RefusedError(
-                    f"{name} is a node of a rehearsal {'without' if is_isolated else 'with'} "
-                    f"{rehearsal.OPTION}. To remove that rehearsal, and start this one:\n"
-                    f"  {shell_command('nodeagent', 'uninstall', own.path)}\n"
-                    f"  {shell_command(*self.command, *self.selection.words)}"
+                    [
+                        f"{name} is a node of a rehearsal {'without' if is_isolated else 'with'} "
+                        f"{rehearsal.OPTION}. To remove that rehearsal, and start this one:",
+                        Fix(shell_command("nodeagent", "uninstall", own.path)),
+                        Fix(shell_command(*self.command, *self.selection.words)),
+                    ]
                 )
         settings = dict(own.cluster_yaml().content or {})
         if settings.pop("rehearsal_isolation", True) != self.is_isolated:
@@ -268,11 +275,15 @@ class ClusterRestore:
             position = resume.index("--file")
             del resume[position : position + 2]
         return RefusedError(
-            "a restore with another --at, --from or --file has already begun on these machines.\n"
-            f"To continue it:\n  {shell_command(*resume)}\n"
-            "To remove that cluster from the machines, and restore this backup instead:\n"
-            f"  {shell_command('nodeagent', 'uninstall', self.bootstrap.directory.path)}\n"
-            f"  {shell_command(*self.command, *self.selection.words)}"
+            [
+                "a restore with another --at, --from or --file has already begun on these "
+                "machines.",
+                "To continue it:",
+                Fix(shell_command(*resume)),
+                "To remove that cluster from the machines, and restore this backup instead:",
+                Fix(shell_command("nodeagent", "uninstall", self.bootstrap.directory.path)),
+                Fix(shell_command(*self.command, *self.selection.words)),
+            ]
         )
 
     def _choose_cluster(self, stored: StoredBackups) -> ClusterBackup:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError, own_line
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
@@ -32,8 +33,8 @@ class ServicesDown(RefusedError):
     def __init__(self, cluster: RemoteCluster, left: Sequence[ServiceState], context: str) -> None:
         self.names = one_line(", ".join(each.name[:64] for each in left))
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, left[0].name[:64])
-        lines = [f"{context}, but these services are not up:", *(f"  {each}" for each in left)]
-        super().__init__("\n".join([*lines, "To see why, run:"]) + own_line(diagnose))
+        heading = advise(f"{context}, but these services are not up:")
+        super().__init__([heading.indented(*map(str, left)), advise("To see why, run:", diagnose)])
 
 
 def find_manager(cluster: RemoteCluster, *about: str) -> tuple[Target, SwarmListing]:
@@ -113,8 +114,8 @@ class RemoteServices:
                     return _listing_in(read_swarm(self.cluster, server, *self.about), server)
                 except HostError as error:
                     errors[server] = error
-        causes = "; ".join(describe_error(server, error) for server, error in errors.items())
-        hint = "see" + own_line(shell_command("nodeagent", "diagnose", self.cluster.directory.path))
+        causes = "; ".join(str(describe_error(server, error)) for server, error in errors.items())
+        hint = advise("see", shell_command("nodeagent", "diagnose", self.cluster.directory.path))
         raise HostError("list", "the services", f"no server answers for the Swarm: {causes}", hint)
 
 

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+from nodeagent.core.advice import advise, printable
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import (
@@ -120,10 +121,8 @@ def choose_task(
     place = f" on {node_name}" if node_name else ""
     reason = "; ".join(problems) or "none runs"
     diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path, service.name)
-    message = one_line(
-        f"no task of {word}{place} can be reached: {reason}; see" + own_line(diagnose)
-    )
-    raise RefusedError(message + f"\n{if_none_runs}" if if_none_runs and not problems else message)
+    message = printable(advise(f"no task of {word}{place} can be reached: {reason}; see", diagnose))
+    raise RefusedError([message, if_none_runs] if if_none_runs and not problems else message)
 
 
 def find_service(name: str, services: Sequence[SwarmService]) -> SwarmService | None:

@@ -197,7 +197,7 @@ class ClusterStatusReader:
             machine, state = first_answer(partial(ask_cluster_state, self._cluster), self._machines)
         except NoMachineAnswers as error:
             self._error = error
-            state = ClusterStatus(f"{error.cause}: {'; '.join(error.lines)}")
+            state = ClusterStatus(f"{error.cause}: {'; '.join(map(str, error.advice.details))}")
         else:
             self._error = None
             self._machines.sort(key=lambda each: (each != machine, each.role != "server"))
@@ -232,7 +232,7 @@ class ClusterStatusReader:
         directory = str(self._cluster.directory.path)
         if self._error is not None:
             lines = [f"{self._error.cause}:"]
-            for line in self._error.lines:
+            for line in map(str, self._error.advice.details):
                 lines += [f"  {part}" for part in wrap_paragraph(line, columns - 2)]
             answering = [
                 each for each, e in self._error.errors.items() if isinstance(e, RemoteCommandFailed)

@@ -11,8 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, encryption, last_backup, remove
@@ -61,7 +62,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         check(cluster, nodes, request)
         if request.is_plan:
             cluster.say(
-                "Nothing was changed. To do it:" + own_line(_command_to_do_it(cluster, request))
+                advise("Nothing was changed. To do it:", _command_to_do_it(cluster, request))
             )
             return Exit.OK
 
@@ -80,7 +81,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
     return Exit.OK
 
 
-def _describe_backup(cluster: RemoteCluster, saved: Path | None, *, is_adopted: bool) -> str:
+def _describe_backup(cluster: RemoteCluster, saved: Path | None, *, is_adopted: bool) -> Line:
     if saved is None:
         return "The nodes have no backup to save."
     directory = cluster.directory
@@ -88,7 +89,7 @@ def _describe_backup(cluster: RemoteCluster, saved: Path | None, *, is_adopted: 
     restore = shell_command(
         "nodeagent", "restore", directory.path, "--machines", machines, "--file", saved
     )
-    return f"The last backup is saved as {saved}. To restore the cluster:" + own_line(restore)
+    return advise(f"The last backup is saved as {saved}. To restore the cluster:", restore)
 
 
 def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
@@ -174,7 +175,8 @@ def check(
         raise RefusedError(
             "the adopted Swarm is to keep running, and none of these adopted nodes is a manager: "
             f"{', '.join(machine.name for machine in adopted)}. Give one the role server in "
-            f"{directory.machines_file}, and run" + own_line(command)
+            f"{directory.machines_file}, and run",
+            command,
         )
     # A machine on which an interrupted run has stopped the agent has left already.
     running = [machine for machine, state in states.items() if state.status.is_running]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from nodeagent.core import json_records
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, own_line
+from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
 from nodeagent.laptop.ssh.cluster import (
@@ -54,8 +55,8 @@ def read(cluster: RemoteCluster) -> UpdateList:
         file = cluster.directory.cluster_yaml().path
         raise RefusedError(
             f"{server.name} has no window for updates: add `updates: {{window: 02:00-05:00}}` to "
-            f"{file}, and run"
-            + own_line(shell_command("nodeagent", "push", cluster.directory.path))
+            f"{file}, and run",
+            shell_command("nodeagent", "push", cluster.directory.path),
         ) from error
     return UpdateList(
         node=listed.node,
@@ -87,6 +88,8 @@ def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
     run_command(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
     cluster.say(
-        "to follow them:"
-        + own_line(shell_command("nodeagent", "status", cluster.directory.path, "--watch"))
+        advise(
+            "to follow them:",
+            shell_command("nodeagent", "status", cluster.directory.path, "--watch"),
+        )
     )

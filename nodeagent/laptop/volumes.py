@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.machines.machine_list import Target
@@ -64,7 +65,7 @@ def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: st
         moved.update(name for user in volume.users for name in locations.volumes_of(user))
         lines += _how_to_keep(cluster, locations, volume, node)
     if lines:
-        raise RefusedError("\n".join([*lines, FORCE_ADVICE]))
+        raise RefusedError([*lines, FORCE_ADVICE])
 
 
 def _is_kept_on(locations: Locations, volume: VolumeFacts, node: str) -> bool:
@@ -81,7 +82,7 @@ def _is_kept_on(locations: Locations, volume: VolumeFacts, node: str) -> bool:
 
 def _how_to_keep(
     cluster: RemoteCluster, locations: Locations, volume: VolumeFacts, node: str
-) -> list[str]:
+) -> list[Line]:
     nodes = locations.swarm.nodes
     if len(volume.homes) > 1 and not volume.users:
         return [one_line(f"{node} has its own copy of {volume.name}, which cannot be moved.")]
@@ -98,18 +99,18 @@ def _how_to_keep(
             f"{node} has the only live copy of {volume.name}, which no service uses. To move it:"
         )
     move = shell_command("nodeagent", "move", cluster.directory.path, subject, target)
-    return [one_line(sentence), f"  {move}"]
+    return [one_line(sentence), Fix(move)]
 
 
 def describe_lost_volumes(
     cluster: RemoteCluster, locations: Locations, nodes: Collection[str], onto: str
-) -> Iterator[str]:
+) -> Iterator[Line]:
     """Yield lines about recorded volumes on lost nodes, and about other volumes of `nodes`."""
     problems = find_problems(locations, str(cluster.directory.path))
     lost = [problem for problem in problems if problem.kind == "lost"]
     for problem in lost:
         yield f"The {problem.message}." + " To restore its last backup:" * bool(problem.fix)
-        yield from (f"  {fix.command}" for fix in problem.fix)
+        yield from (Fix(fix.command) for fix in problem.fix)
         yield from (f"{note[0].upper()}{note[1:]}" for note in problem.notes)
     named = {volume for problem in lost for volume in problem.volumes}
     for node in nodes:
@@ -118,7 +119,7 @@ def describe_lost_volumes(
 
 def describe_backups_of(
     cluster: RemoteCluster, name: str, onto: str = "NODE", except_volumes: Collection[str] = ()
-) -> Iterator[str]:
+) -> Iterator[Line]:
     """Yield the commands that restore a removed machine's volumes onto another node."""
     from nodeagent.laptop import backup  # slow to load
 
@@ -136,4 +137,4 @@ def describe_backups_of(
         yield f"To restore the last backup of {' and '.join(names)}:"
         options = ("--from", repository, "--node", onto)
         restore = shell_command("nodeagent", "restore", cluster.directory.path, subject, *options)
-        yield f"  {restore}"
+        yield Fix(restore)

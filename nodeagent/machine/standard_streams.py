@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any, ClassVar, TextIO
 
 from nodeagent.core.control_characters import sanitize
-from nodeagent.core.errors import for_terminal
 
 # How each stream is opened if it was closed. Output then fails only when it is written, so
 # `nodeagent apply >&-` can do its work.
@@ -40,17 +39,12 @@ _WRITE_ERRORS = (
 )
 
 
-Wrap = Callable[[str], str]  # lays out a text for the terminal
-
-
-def prepare(wrap_errors: Wrap | None = None) -> None:
+def prepare() -> None:
     """Open the streams that are closed, and write UTF-8 unless the output is a terminal.
 
     Output to a file or a pipe is read by programs, which expect UTF-8 whatever the locale is here:
     cloud-init rejects user-data in Latin-1. A terminal gets its own encoding. Both get only
     sanitized text, because what goes to a pipe may be displayed in the end.
-
-    `wrap_errors` is applied to standard error, if that is a terminal.
     """
     mask_with(None)
     for descriptor, name in enumerate(_MODES):
@@ -63,13 +57,18 @@ def prepare(wrap_errors: Wrap | None = None) -> None:
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if not isinstance(stream, _SanitizedStream):
-            wrap = wrap_errors if name == "stderr" and stream.isatty() else None
-            setattr(sys, name, _SanitizedStream(stream, wrap))
+            setattr(sys, name, _SanitizedStream(stream, wraps=name == "stderr" and stream.isatty()))
 
 
 def mask_with(mask: Callable[[str], str] | None) -> None:
     """Pass all further text of this command through `mask`, including its last error."""
     _SanitizedStream.mask = mask
+
+
+def displayable(text: str) -> str:
+    """Return a text without control characters and known secrets."""
+    mask = _SanitizedStream.mask
+    return mask(sanitize(text)) if mask else sanitize(text)
 
 
 def count_writes() -> int:
@@ -83,17 +82,13 @@ class _SanitizedStream:
     writes: ClassVar[int] = 0
     mask: ClassVar[Callable[[str], str] | None] = None
 
-    def __init__(self, stream: TextIO, wrap: Wrap | None = None) -> None:
+    def __init__(self, stream: TextIO, *, wraps: bool) -> None:
         self._stream = stream
-        self._wrap = wrap
+        self._wraps = wraps
 
     def write(self, text: str) -> int:
         _SanitizedStream.writes += 1
-        shown = sanitize(for_terminal(text) if self._wrap else text)
-        if _SanitizedStream.mask:
-            shown = _SanitizedStream.mask(shown)
-        if self._wrap:
-            shown = self._wrap(shown)
+        shown = _wrap(displayable(text)) if self._wraps else displayable(text)
         self._interrupt_if_closed(lambda: self._stream.write(shown))
         return len(text)
 
@@ -118,6 +113,16 @@ class _SanitizedStream:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
+
+
+def _wrap(text: str) -> str:
+    """Wrap between words, except for indented lines: they could be commands, also from a node."""
+    from nodeagent.core.wrap_text import terminal_size, wrap_words
+
+    lines = []
+    for line in text.split("\n"):
+        lines += [line] if line.startswith(" ") else wrap_words(line, terminal_size().columns, "  ")
+    return "\n".join(lines)
 
 
 def _reopen(descriptor: int, name: str) -> None:

@@ -17,6 +17,7 @@ from dataclasses import field, replace
 from typing import Literal
 
 from nodeagent.core import json_records
+from nodeagent.core.advice import Fix, Line, join_lines
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
@@ -98,29 +99,31 @@ class Objection:
         """How to resolve the objection, in one line."""
         if not self.local_data:
             return self.quorum_fix
-        return "; ".join(" ".join(map(str.strip, _advice(each))) for each in self._by_service)
+        return "; ".join(
+            " ".join(str(line).strip() for line in _advice(each)) for each in self._by_service
+        )
 
     @property
     def summary(self) -> str:
         """The message for a status line, which has no room for commands."""
         return f"{self.message}; see nodeagent diagnose" if self.local_data else self.message
 
-    def describe(self, force_advice: str, directory: str = "") -> str:
+    def describe(self, force_advice: Line, directory: str = "") -> Line:
         """Return the text that a command prints, ending with `force_advice`.
 
         If the name of the cluster `directory` is given, the text also suggests `nodeagent move`.
         """
         if not self.local_data:
             return f"{self.message}: {self.fix}"
-        lines = textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)
+        lines: list[Line] = [*textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)]
         for entries in self._by_service:
             lines += _advice(entries)
             each = entries[0]
             if directory and each.other_node:
                 move = shell_command("nodeagent", "move", directory, each.service, each.other_node)
-                lines += ["Or move it to another node with its data:", f"  {move}"]
+                lines += ["Or move it to another node with its data:", Fix(move)]
         lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
-        return "\n".join(lines) + "\n" + force_advice
+        return join_lines([*lines, force_advice])
 
     @property
     def _by_service(self) -> list[list[LocalData]]:
@@ -144,20 +147,20 @@ def by_service(local_data: Iterable[LocalData]) -> list[list[LocalData]]:
     ]
 
 
-def _advice(entries: Sequence[LocalData]) -> list[str]:
+def _advice(entries: Sequence[LocalData]) -> list[Line]:
     """Return the lines that say how to keep a service with its data."""
     data = entries[0]
     if data.is_stopped:
         return carry_advice.stopped_advice(entries)
     if data.anonymous:
-        commands = [f"  {each}" for each in carry_advice.commands(entries)]
+        commands = carry_advice.commands(entries)
         return [carry_advice.sentence(entries) + (":" if commands else "."), *commands]
     name, pinning = one_line(data.service), data.pinning
     if pinning is None:
         return [f"For {name}, {UNEVEN_ADVICE}."]
     return [
         f"To keep {name} with its data, run this on a server:",
-        f"  {' && '.join(pinning.commands)}",
+        Fix(" && ".join(pinning.commands)),
         "and add this to its `deploy` in the stack file:",
         f"  {pinning.stack_line}",
     ]

@@ -6,6 +6,7 @@ that already have those get a rolling update.
 
 from __future__ import annotations
 
+from nodeagent.core.advice import Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.shared.engine_packages import SETTING
 from nodeagent.shared.fixes import LAPTOP, Fix, Fixes, restarts, safe
@@ -31,15 +32,15 @@ def upgrade_fixes(directory: str, needed: str, *, has_dockers_packages: bool) ->
     )
 
 
-def upgrade_advice(directory: str, needed: str) -> list[str]:
+def upgrade_advice(directory: str, needed: str) -> list[Line]:
     """Return the lines for a refusal, with the steps for either source. Commands are indented."""
-    lines = []
+    lines: list[Line] = []
     for has_dockers_packages, heading in (
         (False, "To upgrade Docker, switch the nodes to Docker's own packages:"),
         (True, "If they already have those packages, update them instead:"),
     ):
         fixes = upgrade_fixes(directory, needed, has_dockers_packages=has_dockers_packages)
-        lines += [heading, *(f"  {fix}" for fix in fixes)]
+        lines += [heading, *fixes]
     return lines
 
 

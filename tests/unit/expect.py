@@ -1,4 +1,4 @@
-"""Expected values of tests: a plan as lines of text, and golden files.
+"""Expected values of tests: a plan or a command's output as lines of text, and golden files.
 
 Golden files hold long outputs, in tests/golden. After an intended change of an output, write them
 again with `NODEAGENT_GOLDEN=write .venv/bin/pytest tests/unit`, and read the diff.
@@ -10,8 +10,16 @@ import os
 from pathlib import Path
 
 from nodeagent.agent.converge.plan import Plan
+from nodeagent.core.advice import as_text
 
 GOLDEN = Path(__file__).parents[1] / "golden"
+
+
+class Said(list):
+    """Collects what `say` is given, as a pipe would receive it."""
+
+    def append(self, line):
+        super().append(as_text(line))
 
 
 def plan_lines(plan: Plan) -> list[str]:

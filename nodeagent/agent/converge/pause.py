@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import HostError, RefusedError, own_line
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Files, Host
@@ -87,4 +87,4 @@ def refuse_if_paused(files: Files) -> None:
     """Raise RefusedError, with the command that ends the pause, when the node is paused."""
     pause = read(files)
     if pause is not None:
-        raise RefusedError(f"this node is {pause}:" + own_line("sudo nodeagent resume"))
+        raise RefusedError(f"this node is {pause}:", "sudo nodeagent resume")

@@ -19,7 +19,8 @@ from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.agent.steps import node_spec
 from nodeagent.agent.steps.disruption import read_lock
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import HostError, RefusedError, Secret, own_line
+from nodeagent.core.advice import advise
+from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
@@ -259,12 +260,10 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
         if objection := data_objection(answer.local_data):
             raise RefusedError(
                 objection.describe(
-                    "To continue anyway, first run:" + own_line("nodeagent drain --force")
+                    advise("To continue anyway, first run:", "nodeagent drain --force")
                 )
             )
-        raise RefusedError(
-            f"{answer.message}; fix that, or first run:" + own_line("nodeagent drain --force")
-        )
+        raise RefusedError(f"{answer.message}; fix that, or first run:", "nodeagent drain --force")
 
 
 def release(spec: Spec, host: Host) -> None:

@@ -34,7 +34,7 @@ from nodeagent.agent.steps import (
 )
 from nodeagent.agent.steps.consul_config import ConsulState
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.docker.dockerd import NETWORK_DB
@@ -363,9 +363,7 @@ def _refuse_losses(host: Host) -> None:
             losses.append("this Engine is still in a Swarm: docker swarm leave")
     if losses:
         reasons = "; ".join(losses)
-        raise RefusedError(
-            f"{reasons}; or, if nobody needs any of it:" + own_line("nodeagent seal --force")
-        )
+        raise RefusedError(f"{reasons}; or, if nobody needs any of it:", "nodeagent seal --force")
 
 
 def verify(host: Host, root: Path | None, *, is_json: bool) -> Exit:

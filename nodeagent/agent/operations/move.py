@@ -21,8 +21,9 @@ from nodeagent.agent.operations.restore import locking, placement, recording, vo
 from nodeagent.agent.operations.restore.obstacles import DirectoryChecks
 from nodeagent.agent.steps import consul_config, swarm_mode
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import Fix, Say
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
 from nodeagent.core.tables import table_lines
@@ -57,7 +58,7 @@ class Move:
     subject: str  # a service's name, or volume/NAME
     node: str
     directory: str  # the cluster directory's name, for the commands in messages
-    say: Callable[[str], None]
+    say: Say
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     is_plan: bool = False
     tools: BackupTools | None = None  # to read the services' registry logins
@@ -155,7 +156,7 @@ class Move:
         [ended] = waiting.until_finished(self.spec, self.host, [earlier], self.say)
         if ended.has_succeeded:
             again = shell_command(*self._command(self.node))
-            raise RefusedError(f"that move was complete already. To move it back:\n  {again}")
+            raise RefusedError(["that move was complete already. To move it back:", Fix(again)])
         waiting.until_up(self.host, (), ended.services, self.directory, self.say)
 
     def _cancel(self, move: VolumeRestore) -> None:
@@ -201,7 +202,7 @@ class Move:
             if problem.kind != "stray" and names.intersection(problem.volumes):
                 diagnose = shell_command("nodeagent", "diagnose", self.directory, problem.service)
                 raise RefusedError(
-                    f"{problem.message}. To see how to fix that first:\n  {diagnose}"
+                    [f"{problem.message}. To see how to fix that first:", Fix(diagnose)]
                 )
         found = [locations.location_of(name) for name in sorted(names)]
         source = found[0].node if found and found[0] else ""
@@ -266,7 +267,8 @@ class Move:
             raise RefusedError(
                 f"the disk of {self.host.network.hostname()} is too full for Consul to record a "
                 f"move. First free {format_size(consul_config.MIN_FREE_BYTES)} there, for example "
-                "with:" + own_line("journalctl --vacuum-size=100M")
+                "with:",
+                "journalctl --vacuum-size=100M",
             )
         storage = repositories.open_storage(self.spec, self.host)
         restic = storage.repository(CLUSTER_REPOSITORY)
@@ -358,7 +360,7 @@ class Move:
             waiting.until_up(self.host, (), move.services, self.directory, self.say)
             again = shell_command(*move.command)
             raise waiting.RestoreFailed(
-                f"{self.subject} is still on {move.source}. To try again:\n  {again}"
+                [f"{self.subject} is still on {move.source}. To try again:", Fix(again)]
             )
         try:
             waiting.until_up(self.host, [ended], (), self.directory, self.say)
@@ -381,7 +383,8 @@ class Move:
             if own and own[-1].id != move.id:
                 raise RefusedError(
                     f"{self.subject} did not come up on {move.node}, and another command has "
-                    f"taken over:" + own_line(shell_command(*own[-1].command))
+                    f"taken over:",
+                    shell_command(*own[-1].command),
                 )
             self._finish(move, lock)
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
@@ -43,7 +42,8 @@ from nodeagent.agent.operations import adopt, own_containers
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
+from nodeagent.core.advice import Say
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
@@ -144,7 +144,7 @@ class RemoveProgram:
         host.systemd.execute(*subprocesses.systemd_run_command(*remove, options=("--wait",)))
 
 
-def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
+def run(host: Host, request: ResetRequest, say: Say) -> Exit:
     """Run `nodeagent reset`: print the result of each step, and return 0 if all are reverted.
 
     Raises RefusedError while the agent is running or the node is paused, and if something would be
@@ -160,9 +160,7 @@ def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
     with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
             stop = "systemctl disable --now nodeagent"
-            raise RefusedError(
-                "the agent is running and would create it all again:" + own_line(stop)
-            )
+            raise RefusedError("the agent is running and would create it all again:", stop)
         refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
         cycle = reset(host, lambda _result: autolock.unlock())
     for result in cycle.results:
@@ -241,7 +239,7 @@ def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
         needed = option_by_loss.values()
         options = " ".join(option for option in is_given if option in needed)
         raise RefusedError(
-            f"{reasons}; or, if nobody needs any of it:" + own_line(f"nodeagent reset {options}")
+            f"{reasons}; or, if nobody needs any of it:", f"nodeagent reset {options}"
         )
 
 

@@ -12,7 +12,7 @@ replaces its own key.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Literal
 
@@ -24,7 +24,8 @@ from nodeagent.agent.features.encryption_coordinator import (
 )
 from nodeagent.agent.steps import acting_server
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError, own_line
+from nodeagent.core.advice import Say
+from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
@@ -51,7 +52,7 @@ class Rotation:
 
     spec: Spec
     host: Host
-    say: Callable[[str], None]
+    say: Say
     without: Collection[str] = ()
 
     def run(self, kind: Purpose | Literal["swarm", "wireguard"]) -> None:
@@ -77,8 +78,8 @@ class Rotation:
         current = self._latest_secrets()
         if current.rotating not in ("", purpose):
             raise UsageError(
-                f"the rotation of {current.rotating} is not finished yet:"
-                + own_line(f"nodeagent secrets rotate {current.rotating}")
+                f"the rotation of {current.rotating} is not finished yet:",
+                f"nodeagent secrets rotate {current.rotating}",
             )
         if not current.rotating:
             current = self._publish(current, self._with_new_key(current, purpose))

@@ -12,8 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, LoginError, RefusedError, own_line
+from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption, pinning
@@ -65,7 +66,7 @@ class Adopter:
 
     ssh: Bootstrap
     name: str  # the cluster's
-    print_paragraph: Callable[[str], None]
+    print_paragraph: Say
 
     # -- Inspection
 
@@ -288,9 +289,7 @@ def _find_manager(
         if isinstance(answer, LoginError):
             raise answer
         if answer.state == "locked":
-            raise RefusedError(
-                f"the Swarm is locked on {target.name}:" + own_line("docker swarm unlock")
-            )
+            raise RefusedError(f"the Swarm is locked on {target.name}:", "docker swarm unlock")
     names = ", ".join(target.name for target in given_targets)
     raise RefusedError(f"`docker node ls` fails on {names}: name a manager that has a quorum")
 

@@ -12,8 +12,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core import json_text, port_numbers
+from nodeagent.core.advice import Line, advise, printable
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError, own_line
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adopt import on_node
 from nodeagent.laptop.bootstrap.preflight import CONSUL_PORTS
@@ -122,7 +123,7 @@ class AdoptionSurvey:
         if obstacles:
             raise RefusedError("; ".join(obstacles))
 
-    def describe(self, cluster: Cluster | None, pins: Sequence[str] = ()) -> Iterator[str]:
+    def describe(self, cluster: Cluster | None, pins: Sequence[str] = ()) -> Iterator[Line]:
         """Yield the report of what was found and what will change, paragraph by paragraph.
 
         `cluster` is None if the cluster is already running. `pins` are the lines of a `PinPlan`.
@@ -167,7 +168,7 @@ class AdoptionSurvey:
             "nodes, and the Swarm keeps running."
         )
 
-    def _warnings(self, cluster: Cluster | None) -> Iterator[str]:
+    def _warnings(self, cluster: Cluster | None) -> Iterator[Line]:
         if cluster is not None and cluster.consul.port_offset:
             yield (
                 f"Consul's usual ports are taken, so the cluster's are {cluster.consul.port_offset}"
@@ -185,9 +186,11 @@ class AdoptionSurvey:
             if node.id in self.left_out and node.name in names and node.state == "down":
                 yield f"The old entry of {node.name}, which is down, will be removed."
             elif node.role == "manager" and not node.is_reachable:
-                yield one_line(
-                    f"{node.name} still counts in the quorum. If it is permanently lost:"
-                    + own_line(shell_command("docker", "node", "demote", node.id))
+                yield printable(
+                    advise(
+                        f"{node.name} still counts in the quorum. If it is permanently lost:",
+                        shell_command("docker", "node", "demote", node.id),
+                    )
                 )
         for member in self.members:
             if member.swarm_node.address != member.target.address:

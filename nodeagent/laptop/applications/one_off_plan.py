@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property, partial
 
-from nodeagent.core.control_characters import one_line, shell_command
+from nodeagent.core.advice import Fix, Line, printable
+from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.applications import one_off_spec
@@ -169,7 +170,7 @@ class OneOffPlanner:
             if volume.status == "lost":
                 diagnose = shell_command("nodeagent", "diagnose", self.directory.path, service.name)
                 message = f"{volume.name} was lost with its node"
-                yield VolumeRefusal(service, message, ["To see the fix:", f"  {diagnose}"])
+                yield VolumeRefusal(service, message, ["To see the fix:", Fix(diagnose)])
 
     # -- Writers
 
@@ -232,11 +233,11 @@ class OneOffPlanner:
         )
         return self._error(message, advice)
 
-    def _how_to_stop(self, other: Writer) -> Iterator[str]:
+    def _how_to_stop(self, other: Writer) -> Iterator[Line]:
         if isinstance(other, ContainerWriter):
             ssh = shell_command("nodeagent", "ssh", self.directory.path, other.node.name)
             yield "To stop that container first:"
-            yield from (f"  {ssh} -- {command}" for command in problems.stop_commands(other))
+            yield from (Fix(f"{ssh} -- {command}") for command in problems.stop_commands(other))
             return
         service = other.service
         if service.is_one_off or service.is_job:
@@ -249,13 +250,13 @@ class OneOffPlanner:
             start = ["update", "--detach", "--constraint-rm", STOP_CONSTRAINT, service.name]
         yield f"To stop {service.name} first:"
         docker = ("nodeagent", "ssh", self.directory.path, "--", "docker")
-        yield f"  {shell_command(*docker, 'service', *stop)}"
+        yield Fix(shell_command(*docker, "service", *stop))
         yield "To start it again afterwards:"
-        yield f"  {shell_command(*docker, 'service', *start)}"
+        yield Fix(shell_command(*docker, "service", *start))
 
-    def _error(self, message: str, advice: Sequence[str]) -> RefusedError:
+    def _error(self, message: str, advice: Sequence[Line]) -> RefusedError:
         lines = [f"no container of {self.service.name} was started: {message}.", *advice]
-        return RefusedError("\n".join(map(one_line, lines)))
+        return RefusedError([*map(printable, lines)])
 
 
 def may_run_on(service: SwarmService, node: SwarmNode) -> bool:

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, NodeagentError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import HostError, NodeagentError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.sessions import MAX_NAMES, choose_task
 from nodeagent.laptop.ssh.cluster import RemoteCluster
@@ -76,7 +76,7 @@ class Tunnel:
         command = shell_command(
             "nodeagent", "tunnel", self.cluster.directory.path, self.name, self.port, *options
         )
-        raise UsageError(f"{problem}; choose another:" + own_line(command))
+        raise UsageError(f"{problem}; choose another:", command)
 
     def _handle(self, connection: Connection) -> None:
         with connection:

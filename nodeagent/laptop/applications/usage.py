@@ -83,7 +83,7 @@ def _measure_nodes(cluster: RemoteCluster, swarm: SwarmListing) -> dict[str, Nod
     for node_id, machine in machines.items():
         answer = answers[machine]
         if isinstance(answer, HostError):
-            error = describe_error(machine, answer).removeprefix(f"{machine.name}: ")
+            error = str(describe_error(machine, answer)).removeprefix(f"{machine.name}: ")
             answer = NodeMeasurement(error=error)
         measured[node_id] = answer
     return measured

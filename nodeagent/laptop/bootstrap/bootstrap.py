@@ -12,12 +12,13 @@ earlier release.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from nodeagent.core.advice import Say, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, RefusedError, Secret, own_line
+from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, new_managers, restic_credentials
 from nodeagent.laptop.bootstrap import containers, own_containers, preflight, start_over
@@ -83,9 +84,9 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         containers.check_self_tests(bootstrap.shell, request.targets)
     if request.source is not None and directory.is_rehearsal():
         status = shell_command("nodeagent", "status", directory.path)
-        say("The rehearsal has succeeded. To look at it:" + own_line(status))
+        say(advise("The rehearsal has succeeded. To look at it:", status))
         uninstall = shell_command("nodeagent", "uninstall", directory.path)
-        say("To end it, destroy its machines, or run:" + own_line(uninstall))
+        say(advise("To end it, destroy its machines, or run:", uninstall))
         return exit_code
     restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
@@ -118,7 +119,7 @@ class Bootstrap:
     web: Web
     pki: Pki
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
     check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
 
     @shared_property
@@ -264,7 +265,7 @@ class Bootstrap:
                 raise start_over.with_advice(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
                 command = shell_command("nodeagent", "push", self.directory.path)
-                error.followed_by(["After that edit, run:" + own_line(command)])
+                error.followed_by([advise("After that edit, run:", command)])
             raise
 
     def _find_listed_nodes(

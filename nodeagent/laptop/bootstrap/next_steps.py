@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
+from nodeagent.core.advice import Fix, Say, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import own_line
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.status import ClusterStatus
 
 
-def print_surviving_workers(
-    directory: ClusterDirectory, state: ClusterStatus, say: Callable[[str], None]
-) -> None:
+def print_surviving_workers(directory: ClusterDirectory, state: ClusterStatus, say: Say) -> None:
     """Print the commands that list the workers which have joined a restored cluster again."""
     logins = {state.node_of(each): each.ssh for each in reversed(directory.earlier_machines())}
     unlisted = state.unlisted(directory.machines())
@@ -26,17 +22,17 @@ def print_surviving_workers(
     )
     for node in workers:
         login = logins.get(node, node.address)
-        say(f"  {shell_command('nodeagent', 'add', directory.path, node.name, login)}")
-    say(f"  {shell_command('nodeagent', 'push', directory.path)}")
+        say(Fix(shell_command("nodeagent", "add", directory.path, node.name, login)))
+    say(Fix(shell_command("nodeagent", "push", directory.path)))
 
 
-def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
+def print_next_steps(directory: ClusterDirectory, say: Say) -> None:
     """Explain the files in the cluster directory, and the commands to run next."""
     if directory.files.exists(directory.secrets_file):
         say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
     user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
     say(f"User-data for more machines: {user_data}")
     push = shell_command("nodeagent", "push", directory.path)
-    say(f"To change settings, edit {directory.cluster_yaml().path} and run:" + own_line(push))
+    say(advise(f"To change settings, edit {directory.cluster_yaml().path} and run:", push))
     deploy = shell_command("nodeagent", "deploy", directory.path, "STACK_FILE")
-    say("To deploy an application, run:" + own_line(deploy))
+    say(advise("To deploy an application, run:", deploy))

@@ -5,12 +5,13 @@ They are the same files that a machine would find in its user-data (`laptop/user
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import yaml
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Say
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, resolve_address
@@ -43,7 +44,7 @@ class NodeFiles:
     web: Web
     pki: Pki
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
 
     def from_server(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
         """Return the files for new nodes of a running cluster, from a server's user-data."""

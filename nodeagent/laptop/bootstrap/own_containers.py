@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from nodeagent.core import json_text, paths
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError, own_line
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.bootstrap import on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machines.machine_list import Target
@@ -54,7 +55,8 @@ def refuse_auto_removed(targets: Sequence[Target], facts: FactsByName) -> None:
             raise RefusedError(
                 f"{target.name} has containers that were started with --rm, which Docker's restart "
                 f"would delete with their anonymous volumes: {one_line(', '.join(names))}. Copy "
-                "any data that you need from them, stop them, and run this again:" + own_line(stop)
+                "any data that you need from them, stop them, and run this again:",
+                stop,
             )
 
 
@@ -79,7 +81,7 @@ def start(inspector: SshInspector, targets: Sequence[Target]) -> None:
     if failures:
         heading = "the nodes are ready, but these containers of yours are not running:"
         ending = "Fix the causes, and start the containers. Then run this again."
-        raise RefusedError("\n".join([heading, *failures, ending]))
+        raise RefusedError([heading, *failures, ending])
 
 
 @contextlib.contextmanager
@@ -100,12 +102,12 @@ def started_on_failure(inspector: SshInspector, targets: Sequence[Target]) -> It
         raise
 
 
-def _start_all(inspector: SshInspector, targets: Sequence[Target]) -> list[str]:
+def _start_all(inspector: SshInspector, targets: Sequence[Target]) -> list[Line]:
     """Return lines about the containers that do not run."""
     return [line for lines in in_parallel(partial(_start_on, inspector), targets) for line in lines]
 
 
-def _start_on(inspector: SshInspector, target: Target) -> list[str]:
+def _start_on(inspector: SshInspector, target: Target) -> list[Line]:
     refusals = _ask(inspector, target, on_node.start_containers)
     if not refusals:
         return []
@@ -116,12 +118,12 @@ def _start_on(inspector: SshInspector, target: Target) -> list[str]:
             break
     if running := [name for name, state in states.items() if state in RUNNING_STATES]:
         inspector.say(one_line(f"{target.name}: running again: {', '.join(running)}"))
-    lines = []
+    lines: list[Line] = []
     for name, state in states.items():
         if state not in RUNNING_STATES:
             cause = refusals.get(name) or f"its state is {state}; see its log"
             command = target.login.command_line(shell_command("docker", "start", "--", name))
-            lines += [one_line(f"{name} on {target.name}: {cause}"), f"  {command}"]
+            lines += [one_line(f"{name} on {target.name}: {cause}"), Fix(command)]
     return lines
 
 

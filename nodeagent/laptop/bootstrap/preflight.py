@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
@@ -53,27 +54,35 @@ def check_docker(
             commands = ("snap stop --disable docker", "apt-get install --yes docker.io")
             fix = " && ".join(map(target.login.command_line, commands))
             raise RefusedError(
-                f"{name} has the docker snap, which takes no options from {paths.DAEMON_JSON}. "
-                "This stops its containers, leaves their data in /var/snap/docker, and installs "
-                f"the distribution's Docker:\n  {fix}"
+                [
+                    f"{name} has the docker snap, which takes no options from {paths.DAEMON_JSON}. "
+                    "This stops its containers, leaves their data in /var/snap/docker, and "
+                    "installs the distribution's Docker:",
+                    Fix(fix),
+                ]
             )
         if not (docker.is_installed or docker.can_be_installed):
             raise RefusedError(f"{name} has neither Docker nor apt: install Docker Engine there")
         if docker.version and major_minor(docker.version) < MIN_ENGINE_VERSION:
             major, minor = MIN_ENGINE_VERSION
             raise RefusedError(
-                f"{name} has Docker Engine {docker.version}, and needs {major}.{minor} or newer. "
-                f"To upgrade it, run this there as root:\n  {UPGRADE_IN_PLACE}"
+                [
+                    f"{name} has Docker Engine {docker.version}, and needs {major}.{minor} or "
+                    "newer. To upgrade it, run this there as root:",
+                    Fix(UPGRADE_IN_PLACE),
+                ]
             )
         if docker.is_in_swarm and not set(docker.managers) & set(servers):
             adopt = shell_command("nodeagent", "adopt", "NAME" if servers else directory, "MANAGER")
             raise RefusedError(
-                f"{name} is in a Swarm already, and is left as it is. To take that Swarm over "
-                "with its services, name one of its managers:\n"
-                f"  {adopt}\n"
-                "To take this machine out of it, which stops its tasks, and ends that Swarm if it "
-                "is the last manager:\n"
-                f"  {target.login.command_line('docker swarm leave --force')}"
+                [
+                    f"{name} is in a Swarm already, and is left as it is. To take that Swarm over "
+                    "with its services, name one of its managers:",
+                    Fix(adopt),
+                    "To take this machine out of it, which stops its tasks, and ends that Swarm "
+                    "if it is the last manager:",
+                    Fix(target.login.command_line("docker swarm leave --force")),
+                ]
             )
 
 
@@ -196,7 +205,8 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
     if problems:
         raise RefusedError(
             f"{', '.join(problems)}, and each node needs a host name of its own, of letters, "
-            f"digits and dashes:" + own_line(" && ".join(commands))
+            f"digits and dashes:",
+            " && ".join(commands),
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -63,8 +63,8 @@ def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Ta
     raise RefusedError(
         f"{directory.path} is the directory of cluster {name}, so these machines would get the "
         f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
-        f"yet. To add them to {name}, call the directory {name}, or add one at a time:"
-        + own_line(add)
+        f"yet. To add them to {name}, call the directory {name}, or add one at a time:",
+        add,
     )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import cached_property
 
+from nodeagent.core.advice import Fix, Line, Say
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -72,7 +73,7 @@ class Deployment:
     target: DeployTarget
     directory: ClusterDirectory
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
 
     def plan(self, swarm: SwarmListing) -> Plan:
         """Return the plan, without the lock and without changing anything."""
@@ -104,7 +105,7 @@ class Deployment:
             return False
         changes = LockedChanges(self.target, self._keys, _refuse_change)
         recorder = ReleaseRecorder(stack.name, self.target, changes, self.say)
-        history, progress = recorder.read(), list[str]()
+        history, progress = recorder.read(), list[Line]()
         applier = replace(self._applier(plan, history, changes), say=progress.append)
         if not (recorder.has_nothing_to_store(plan, history) and applier.is_done(swarm, listed_at)):
             return False
@@ -253,9 +254,13 @@ class Deployment:
         if former and former in stacks:
             command = shell_command(*self.request.command)
             raise RefusedError(
-                f"COMPOSE_PROJECT_NAME names the stack {name}, but these files may be those of the "
-                f"running stack {former}.\nTo update that stack:\n  {command} --name {former}\n"
-                f"To deploy the stack {name} instead:\n  {command} --name {name}"
+                [
+                    f"COMPOSE_PROJECT_NAME names the stack {name}, but these files may be those of "
+                    f"the running stack {former}.\nTo update that stack:",
+                    Fix(f"{command} --name {former}"),
+                    f"To deploy the stack {name} instead:",
+                    Fix(f"{command} --name {name}"),
+                ]
             )
 
     def _print(self, plan: Plan) -> None:
@@ -273,7 +278,7 @@ class Deployment:
                 diagnose = shell_command(
                     "nodeagent", "diagnose", self.directory.path, problem.service
                 )
-                self.say(f"  {diagnose}")
+                self.say(Fix(diagnose))
 
     # -- Deploying
 
@@ -293,7 +298,7 @@ class Deployment:
             with contextlib.suppress(HostError):
                 confirm_lock()  # otherwise the history may have changed, and with it the advice
             recorder.set_result(history, FAILED)
-            raise type(error)("\n".join([str(error), *self._next_steps(error, history)])) from None
+            raise type(error)([error.advice, *self._next_steps(error, history)]) from None
         confirm_lock()  # otherwise another command may have begun to replace this release
         recorder.set_result(history, UP, after)
         self._say_success(plan, after)
@@ -327,21 +332,21 @@ class Deployment:
             kept_files=history.files,
         )
 
-    def _next_steps(self, error: RefusedError, history: History) -> Iterator[str]:
+    def _next_steps(self, error: RefusedError, history: History) -> Iterator[Line]:
         """Each command names its release, since the history may change before it is typed."""
         command, current = list(self.request.command), history.current
         if isinstance(error, TimedOut):
             yield "To wait longer:"
-            yield f"  {shell_command(*command, '--timeout', f'{2 * self.request.timeout_s:g}')}"
+            yield Fix(shell_command(*command, "--timeout", f"{2 * self.request.timeout_s:g}"))
         elif self.request.rollback_to:
             yield "To try again:"
-            yield f"  {shell_command(*command)}"
+            yield Fix(shell_command(*command))
         if self.request.rollback_to or current is None or current.result == UP:
             return
         if previous := history.previous:
             yield f"To return to release {previous.number}:"
             words = (history.stack, "--to", str(previous.number))
-            yield f"  {shell_command('nodeagent', 'rollback', self.directory.path, *words)}"
+            yield Fix(shell_command("nodeagent", "rollback", self.directory.path, *words))
 
 
 def _written_paths(service: SwarmService) -> set[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nodeagent.core.advice import Fix, Line, printable
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Problem, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -14,17 +15,15 @@ FREE_SPACE = "Free some space there, and deploy again."
 
 @frozen_dataclass
 class Refusal:
-    """A line of `advice` that is indented is a command."""
-
     problem: Problem
-    advice: Sequence[str] = ()
+    advice: Sequence[Line] = ()
 
 
 def refusal_error(stack: str, refusals: Sequence[Refusal]) -> RefusedError:
-    lines = [f"stack {stack} was not changed:"]
+    lines: list[Line] = [f"stack {stack} was not changed:"]
     for refusal in refusals:
-        lines += map(one_line, (f"{refusal.problem}.", *refusal.advice))
-    return RefusedError("\n".join(lines))
+        lines += map(printable, (f"{refusal.problem}.", *refusal.advice))
+    return RefusedError(lines)
 
 
 def unknown_stack_error(name: str, swarm: SwarmListing) -> UsageError:
@@ -39,12 +38,12 @@ def describe_full_disk(image: str, node: str, mount_point: str) -> str:
     return f"the disk {mount_point} of {node} is full, so that node cannot use the image {image}"
 
 
-def how_to_pull(command: Sequence[str], *, is_rollback: bool) -> list[str]:
+def how_to_pull(command: Sequence[str], *, is_rollback: bool) -> list[Line]:
     """Return the advice for a service that cannot keep its image."""
     if is_rollback:
         return ["To take the registry's image, deploy the file of that release with --pull."]
     return [
         "To take the registry's image for this service only, write `pull_policy: always`.",
         "To take the newest images for all services:",
-        f"  {shell_command(*command, '--pull')}",
+        Fix(shell_command(*command, "--pull")),
     ]

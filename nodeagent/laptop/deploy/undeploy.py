@@ -12,6 +12,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, NoReturn
 
+from nodeagent.core.advice import Fix, Line, Say, printable
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -64,7 +65,7 @@ class Undeployment:
     target: DeployTarget
     directory: ClusterDirectory
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
 
     def preview(self, swarm: SwarmListing) -> None:
         self._print(self._survey(swarm))
@@ -120,9 +121,9 @@ class Undeployment:
             self._refuse_stray_copies(locations, removal)
         return _Survey(seen, history, removal, has_storage)
 
-    def _refuse(self, reason: str, *advice: str) -> NoReturn:
-        lines = [f"stack {self.stack} was not removed, because {reason}.", *advice]
-        raise RefusedError("\n".join(map(one_line, lines)))
+    def _refuse(self, reason: Line, *advice: Line) -> NoReturn:
+        lines = [f"stack {self.stack} was not removed, because {reason!s}.", *advice]
+        raise RefusedError([*map(printable, lines)])
 
     def _refuse_unreachable_volumes(
         self, locations: Locations, removal: Removal, history: History
@@ -130,11 +131,12 @@ class Undeployment:
         latest = history.current.content.swarm_services if history.current else []
         for name in (name for each in (*removal.services, *latest) for name in named_volumes(each)):
             for node in (each for each in locations.nodes_of(name) if each.name in removal.unasked):
-                raise RefusedError(
+                keep = shell_command("nodeagent", "undeploy", self.directory.path, self.stack)
+                problem = (
                     f"stack {self.stack} was not removed, because its volume {name} is on "
-                    f"{node.name}, which cannot be reached. Start that node, or keep the volumes:\n"
-                    f"  {shell_command('nodeagent', 'undeploy', self.directory.path, self.stack)}"
+                    f"{node.name}, which cannot be reached. Start that node, or keep the volumes:"
                 )
+                raise RefusedError([problem, Fix(keep)])
 
     def _refuse_stray_copies(self, locations: Locations, removal: Removal) -> None:
         """Such a copy cannot get its last backup, and the next deployment would take it as live."""
@@ -149,7 +151,7 @@ class Undeployment:
                 f"{strays[0].node} has a stray copy of {strays[0].name}, which is not backed up",
                 "Copy any files that you need from it, and then remove it:",
                 *(
-                    f"  {ssh(each.node, '--', 'sh', '-c', command_to_remove_copy(each.name))}"
+                    Fix(ssh(each.node, "--", "sh", "-c", command_to_remove_copy(each.name)))
                     for each in strays
                 ),
             )
@@ -219,7 +221,7 @@ class Undeployment:
         if not {each.name for each in after.backups} - {each.name for each in before.backups}:
             backup = shell_command("nodeagent", "backup", self.directory.path, "--now")
             raise RefusedError(
-                f"the backup has failed, so nothing was removed. To see why:\n  {backup}"
+                ["the backup has failed, so nothing was removed. To see why:", Fix(backup)]
             )
 
     def _back_up_volumes(self, volumes: Sequence[StackObject]) -> None:
@@ -237,15 +239,15 @@ class Undeployment:
             undeploy = shell_command(
                 "nodeagent", "undeploy", self.directory.path, self.stack, "--volumes"
             )
-            lines = [
+            lines: list[Line] = [
                 f"no volume was removed, because there is no new backup of the {missing[0]}.",
                 "The services are removed. To see the backups' errors, and to continue:",
-                f"  {shell_command('nodeagent', 'backup', self.directory.path)}",
-                f"  {undeploy}",
+                Fix(shell_command("nodeagent", "backup", self.directory.path)),
+                Fix(undeploy),
                 "Or, to give up the data that has no backup, first run:",
-                *(f"  {self._removal_command(each)}" for each in missing),
+                *(Fix(self._removal_command(each)) for each in missing),
             ]
-            raise RefusedError("\n".join(map(one_line, lines)))
+            raise RefusedError([*map(printable, lines)])
 
     def _removal_command(self, each: StackObject) -> str:
         words = ("--", "docker", each.kind, "rm", each.name)
@@ -285,7 +287,7 @@ class Undeployment:
             self.say("\n".join(one_line(f"  {each.name} on {each.node}") for each in staying))
         if saved and (removal.services or removal.releases):
             self.say("To restore the stack and its data:")
-            self.say(f"  {shell_command('nodeagent', 'restore', self.directory.path, self.stack)}")
+            self.say(Fix(shell_command("nodeagent", "restore", self.directory.path, self.stack)))
             self._say_volume_restores(_unmounted(saved, survey))
         elif saved:
             self.say("To restore the data:")
@@ -299,7 +301,7 @@ class Undeployment:
             restore = shell_command(
                 "nodeagent", "restore", self.directory.path, f"volume/{volume.name}", *options
             )
-            self.say(f"  {restore}")
+            self.say(Fix(restore))
 
 
 def _unmounted(volumes: Sequence[StackObject], survey: _Survey) -> list[StackObject]:

@@ -18,8 +18,9 @@ from typing import Any
 import yaml
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import RefusedError, SpecError, UsageError, own_line
+from nodeagent.core.errors import RefusedError, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.fingerprints import (
     Fingerprints,
@@ -275,8 +276,8 @@ class ClusterDirectory:
     def other_key_error(self) -> RefusedError:
         return RefusedError(
             f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
-            f"{self.cluster_name()}, whose backups it decrypts. Move it away, and run this again:"
-            + own_line(self._command_to_move(self.secrets_file))
+            f"{self.cluster_name()}, whose backups it decrypts. Move it away, and run this again:",
+            self._command_to_move(self.secrets_file),
         )
 
     def command_to_forget_keys(self) -> str:
@@ -303,8 +304,8 @@ class ClusterDirectory:
         cluster_yaml = self.cluster_yaml()
         if not cluster_yaml.text.strip():
             raise UsageError(
-                f"there is no {cluster_yaml.path}; this writes it from the running cluster:"
-                + own_line(shell_command("nodeagent", "bootstrap", self.path))
+                f"there is no {cluster_yaml.path}; this writes it from the running cluster:",
+                shell_command("nodeagent", "bootstrap", self.path),
             )
         self.check_own_cloud_config()
         expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}
@@ -376,7 +377,7 @@ class ClusterDirectory:
         ordered = sorted(targets, key=lambda target: target.role)
         self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
 
-    def ignore_keys(self, say: Callable[[str], None]) -> None:
+    def ignore_keys(self, say: Say) -> None:
         """Keep the keys out of git, and the directory out of images that are built around it."""
         from nodeagent.laptop import ignore_files, ignore_patterns  # not for the daily commands
         from nodeagent.machine.linux.files import TEMPORARY_FILES

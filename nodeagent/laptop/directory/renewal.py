@@ -6,11 +6,12 @@ Every command that deletes the keys on a machine calls `save_before_reset` first
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from nodeagent.core import json_text, paths
+from nodeagent.core.advice import Line, Say, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, own_line
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
 from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME, ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.directory.key_files import replace_user_data
@@ -98,9 +99,7 @@ def _staged_text(user_data: str, name: str) -> str:
 # -- Saving the keys
 
 
-def _renew_secrets(
-    directory: ClusterDirectory, servers_text: str, pki: Pki, say: Callable[[str], None]
-) -> None:
+def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki, say: Say) -> None:
     """Save a server's secrets.json, unless the directory has the same or a newer one.
 
     An unreadable file is first kept under another name. Raises RefusedError if the directory has
@@ -126,14 +125,14 @@ def _renew_secrets(
 
 def save_before_reset(
     directory: ClusterDirectory, shell: RemoteShell, machines: Sequence[Target], pki: Pki
-) -> list[str]:
+) -> list[Line]:
     """Copy these machines' keys to the directory, and verify the copy; return any notices.
 
     Raises RefusedError if a machine has a cluster key that the directory still lacks. A machine
     that is listed as a worker may have the key, because roles can be edited, but nothing that it
     sends is stored.
     """
-    notices: list[str] = []
+    notices: list[Line] = []
     texts = {}
     for machine in machines:
         texts[machine] = shell.run(machine.ssh, READ_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
@@ -146,7 +145,8 @@ def save_before_reset(
             raise RefusedError(
                 f"{machine.name} may have the last copy of the cluster's key, which could not be "
                 f"saved in {directory.secrets_file}: put an intact copy there, with mode 600. This "
-                f"shows what {machine.name} has:" + own_line(copy)
+                f"shows what {machine.name} has:",
+                copy,
             )
     return notices
 
@@ -169,16 +169,17 @@ def are_secrets_saved(directory: ClusterDirectory, pki: Pki) -> bool:
     return read(directory, pki) is not None and not directory.has_other_key()
 
 
-def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
+def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> Line:
     """Return a sentence about the key that decrypts a cluster backup that was just downloaded."""
     file = directory.secrets_file
     if directory.has_security_off():
         return "the cluster has no security, so anybody who has this file can read it"
     if are_secrets_saved(directory, pki):
         return f"it is encrypted: keep {file}, which decrypts it"
-    return (
+    return advise(
         f"it is encrypted, and {file} does not have the key that decrypts it. This fetches the "
-        f"key from a server:" + own_line(shell_command("nodeagent", "bootstrap", directory.path))
+        f"key from a server:",
+        shell_command("nodeagent", "bootstrap", directory.path),
     )
 
 

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodeagent.core import paths
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret, own_line
+from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
@@ -190,7 +191,7 @@ class NodePush:
         if outage.drain == "required":
             outage = replace(outage, drain="attempt")
         problem = f"{error.names} did not come up again"
-        self.cluster.say(str(error))
+        self.cluster.say(error.advice)
         self.maintenance.run(outage, lambda: self._roll_back(problem))
 
     def run_without_waiting(self) -> None:
@@ -316,10 +317,11 @@ class NodePush:
             failure = failure_cause(result) if result.exit_code != 0 else self._wait_ready()
         if failure:
             diagnose = shell_command("nodeagent", "diagnose", directory.path)
-            raise RefusedError(
+            stopped = (
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
-                f"either: {failure}. See" + own_line(diagnose) + f", and then push again{kept}"
+                f"either: {failure}. See"
             )
+            raise RefusedError(advise(stopped, diagnose).then(f", and then push again{kept}"))
         self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"
         files = describe_sources(directory, plan) or directory.path
@@ -380,6 +382,6 @@ def run_in_parallel(cluster: RemoteCluster, pushes: Sequence[NodePush]) -> None:
                 node_push.is_interrupted = True
             raise
     for error in errors[1:]:
-        cluster.say(str(error))
+        cluster.say(error.advice)
     if errors:
         raise errors[0]

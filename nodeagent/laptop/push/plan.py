@@ -17,7 +17,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import RefusedError, SpecError, own_line
+from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.core.redaction import REDACTED
@@ -540,7 +540,7 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
         )
     if plan.has_work and plan.state.is_paused:
         resume = plan.machine.login.command_line("nodeagent resume")
-        raise RefusedError(f"{name} is paused: add --without {name}, or run" + own_line(resume))
+        raise RefusedError(f"{name} is paused: add --without {name}, or run", resume)
     if plan.switch_to and plan.state.is_classic:
         raise RefusedError(
             f"{name} is in a classic Swarm, which needs the Engine that it has: remove {SETTING} "
@@ -550,7 +550,8 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
         command = plan.machine.login.command_line("docker swarm update --autolock=false")
         raise RefusedError(
             f"the Engine of {name} has to restart, and would be locked then: turn autolock off "
-            f"until the push is done, with" + own_line(command)
+            f"until the push is done, with",
+            command,
         )
 
 

@@ -13,8 +13,9 @@ from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, own_line
+from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.core.quantities import version_numbers
@@ -159,7 +160,7 @@ class Pusher:
             except RefusedError as error:
                 if rollout.changing:
                     raise
-                self.cluster.say(str(error))  # an older copy, which has nothing to write
+                self.cluster.say(error.advice)  # an older copy, which has nothing to write
                 return
             self.carry_out(rollout, lock)
 
@@ -413,7 +414,7 @@ class Pusher:
             else:
                 bootstrap = shell_command("nodeagent", "bootstrap", self.cluster.directory.path)
                 self.cluster.say(
-                    f"{machine.name}: is not a node yet, and is left out; see" + own_line(bootstrap)
+                    advise(f"{machine.name}: is not a node yet, and is left out; see", bootstrap)
                 )
         return nodes
 
@@ -496,8 +497,10 @@ class Pusher:
         if behind:
             directory = self.cluster.directory
             self.cluster.say(
-                f"{', '.join(behind)}: may lack settings of {directory.path}; see"
-                + own_line(shell_command("nodeagent", "push", directory.path, "--plan"))
+                advise(
+                    f"{', '.join(behind)}: may lack settings of {directory.path}; see",
+                    shell_command("nodeagent", "push", directory.path, "--plan"),
+                )
             )
 
 

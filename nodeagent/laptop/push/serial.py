@@ -18,7 +18,7 @@ from pathlib import Path
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import RefusedError, UsageError, own_line
+from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.push.lock import PushLock
@@ -86,7 +86,8 @@ def refuse_outdated_copy(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> N
         f"{lines}"
         "To keep that, update this copy and run this again: git pull, once the one who pushed has "
         "committed.\n"
-        f"To undo it on purpose, as after git revert, first run:" + own_line(overwrite)
+        f"To undo it on purpose, as after git revert, first run:",
+        overwrite,
     )
 
 

@@ -12,8 +12,9 @@ from dataclasses import replace
 from functools import cached_property
 
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.advice import Advice, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import RefusedError, own_line
+from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -296,30 +297,31 @@ class Situation:
             raise RefusedError(
                 f"no server answers: start one, or correct its line in "
                 f"{self.directory.machines_file}. If all are gone, list new machines in a FILE, "
-                f"and run:" + own_line(restore)
+                f"and run:",
+                restore,
             )
-        advice = "switch the servers off, list new machines in a FILE, and run:" + own_line(restore)
+        advice = advise("switch the servers off, list new machines in a FILE, and run:", restore)
         self._check_quarantine(advice)
         if self.is_native and self.swarm_source is None:
-            raise RefusedError("no server that answers has the Swarm's log: " + advice)
+            raise RefusedError(advice.after("no server that answers has the Swarm's log: "))
         if len(self._swarm_ids) > 1:
             raise RefusedError(
                 "the servers are in different Swarms, and Consul cannot say which is the "
-                "cluster's. On those in the wrong one, run:"
-                + own_line("docker swarm leave --force")
+                "cluster's. On those in the wrong one, run:",
+                "docker swarm leave --force",
             )
         for machine in self.lead_tasks():
             files = self.swarm(machine).files
             if files and files.has_autolock:
-                raise RefusedError(
+                problem = (
                     "the Swarm has autolock, with which Docker cannot continue from one manager. "
                     "If most managers are left, run `docker swarm unlock` on each; otherwise "
-                    + advice
                 )
+                raise RefusedError(advice.after(problem))
         self._check_daemons()
         self._check_connections()
 
-    def _check_quarantine(self, restore: str) -> None:
+    def _check_quarantine(self, restore: Advice) -> None:
         """Refuse if a copied disk has the Swarm that the servers lack, or that a worker is in."""
         files = [self.swarm(worker).files for worker in self.workers]
         joined = {each.swarm_id for each in files if each}
@@ -330,7 +332,7 @@ class Situation:
                         f"only {server.name} has the Swarm's log, in {copy.directory}, from a "
                         "copied disk of unknown age. If the original machine still exists, start "
                         f"it, and list it in {self.directory.machines_file}. If you have a cluster "
-                        f"backup, {restore}. To continue from the copy, see {COPIED_DISK_PAGE}"
+                        f"backup, {restore!s}. To continue from the copy, see {COPIED_DISK_PAGE}"
                     )
                 )
 
@@ -344,7 +346,8 @@ class Situation:
                 diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                 raise RefusedError(
                     f"{'Consul' if is_consul_down else 'Docker'} does not run on {server.name}, "
-                    f"which has to be fixed first:" + own_line(diagnose)
+                    f"which has to be fixed first:",
+                    diagnose,
                 )
 
     def _check_connections(self) -> None:
@@ -368,7 +371,8 @@ class Situation:
                     diagnose = shell_command("nodeagent", "diagnose", self.directory.path)
                     raise RefusedError(
                         f"{server.name} cannot reach {owner.name} at {endpoint}, which has to be "
-                        f"fixed first:" + own_line(diagnose)
+                        f"fixed first:",
+                        diagnose,
                     )
 
     # -- Descriptions

@@ -14,8 +14,9 @@ from functools import partial
 from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import Fix, Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError, own_line
+from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import pinning, volumes
@@ -79,7 +80,7 @@ class _WaitTimedOut(HostError):
     def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
         cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
         super().__init__(
-            "wait for", machine.name, cause, "see" + own_line(diagnose) + ", and run this again"
+            "wait for", machine.name, cause, advise("see", diagnose).then(", and run this again")
         )
         self.machine = machine
 
@@ -119,12 +120,11 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
         command = shell_command("nodeagent", "recover", cluster.directory.path, *options, "--yes")
         if lost:
             cluster.say(
-                "Nothing was changed. Once those servers are permanently off, run:"
-                + own_line(command)
+                advise("Nothing was changed. Once those servers are permanently off, run:", command)
             )
         else:
             cluster.say(
-                PLAN_ENDING if is_asked else "Nothing was changed. To do it:" + own_line(command)
+                PLAN_ENDING if is_asked else advise("Nothing was changed. To do it:", command)
             )
         return Exit.OK if request.is_plan else Exit.BLOCKED
     question = f"Recover cluster {cluster.directory.cluster_name()}?"
@@ -160,7 +160,7 @@ def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool
     states = recovery.states
     if waiting := [each.name for each in states if states[each].status.state != "ready"]:
         diagnose = shell_command("nodeagent", "diagnose", cluster.directory.path)
-        left.append(f"Not ready: {', '.join(waiting)}; see" + own_line(diagnose))
+        left.append(advise(f"Not ready: {', '.join(waiting)}; see", diagnose))
     for line in left:
         cluster.say(line)
     if situation.is_native and not (left or is_plan):  # an earlier run may have stopped for them
@@ -177,7 +177,7 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
         count = len(situation.servers)
         cluster.say(f"{count} of {lost.servers} servers are left. To add the others:")
     for name in lost.logins:
-        cluster.say(f"  {lost.add_command(str(cluster.directory.path), name)}")
+        cluster.say(Fix(lost.add_command(str(cluster.directory.path), name)))
     left = recovery.describe_left_nodes(situation, timeout_s=UNLISTED_TIMEOUT_S)
     left += recovery.describe_lost_volumes(situation)
     for line in left:
@@ -251,21 +251,20 @@ class Recovery:
         machines = {situation.surveys[each].name: each for each in running}
         return pinning.plan(self.cluster, swarm, machines)
 
-    def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
+    def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[Line]:
         """Return lines about the nodes that could not be recovered, with the commands for them."""
         cluster = self.cluster
         recover = shell_command("nodeagent", "recover", cluster.directory.path)
         listed = {each.name for each in self.cluster.directory.machines()}
-        lines = []
+        lines: list[Line] = []
         for name in (machine.name for machine in situation.silent if machine.name in listed):
             remove = shell_command(
                 "nodeagent", "remove", cluster.directory.path, name, "--destroyed"
             )
             lines.append(
-                f"When {name} is back, run:"
-                + own_line(recover)
-                + "\nIf it is permanently lost, run:"
-                + own_line(remove)
+                advise(f"When {name} is back, run:", recover).below(
+                    advise("If it is permanently lost, run:", remove)
+                )
             )
         for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
             broken = self._broken_unlisted_nodes(situation)
@@ -278,11 +277,11 @@ class Recovery:
         return [
             *lines,
             f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
-            "Add a line for each to that file, and run:" + own_line(recover),
-            "For a node that is permanently lost, run:" + own_line(remove),
+            advise("Add a line for each to that file, and run:", recover),
+            advise("For a node that is permanently lost, run:", remove),
         ]
 
-    def describe_lost_volumes(self, situation: Situation) -> list[str]:
+    def describe_lost_volumes(self, situation: Situation) -> list[Line]:
         """Return lines about the volumes lost with the servers, with the restore commands."""
         if not situation.is_native:
             return []
@@ -453,7 +452,7 @@ class Recovery:
             self._wait("its Engine to join the gossip", "survey", _workers_outside_gossip)
         except _WaitTimedOut as error:
             restart = error.machine.login.command_line("systemctl restart docker")
-            hint = "this restarts its containers:" + own_line(restart) + "; then run this again"
+            hint = advise("this restarts its containers:", restart).then("; then run this again")
             raise HostError("wait for", error.target, error.cause, hint) from error
 
     def _survey(self, action: Action) -> Situation:
@@ -483,7 +482,7 @@ class Recovery:
                 return self._ask(action, machine)
             if waited_s < POLL_S:
                 self.cluster.say(Progress.of(machine.name, f"try again: {failure_cause(answer)}"))
-        hint = "see" + own_line(shell_command("nodeagent", "diagnose", self.cluster.directory.path))
+        hint = advise("see", shell_command("nodeagent", "diagnose", self.cluster.directory.path))
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 
     def _send_release(self, machine: Target) -> None:

@@ -7,6 +7,7 @@ and JSON keys of that release, unless they provide a feature that it lacks.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -14,6 +15,7 @@ from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar
 
 from nodeagent.core import json_records, json_text, paths
+from nodeagent.core.advice import Advice, Say, advise, printable
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import (
     Exit,
@@ -21,14 +23,12 @@ from nodeagent.core.errors import (
     RefusedError,
     UsageError,
     WrongMachine,
-    in_parentheses,
-    join_messages,
-    own_line,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.wrap_text import terminal_size
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.messages import relayed_line
+from nodeagent.laptop.ssh.messages import relayed_line, relayed_output
 from nodeagent.laptop.ssh.parallel import (
     CHANGE_TIMEOUT_S,
     COMMAND_TIMEOUT_S,
@@ -71,8 +71,8 @@ class RemoteCluster:
     machines: tuple[Target, ...]  # as in machines.txt
     client: RemoteShell  # unchecked: use `shell`, which verifies each machine
     clock: Clock
-    say: Callable[[str], None]
-    say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
+    say: Say
+    say_aside: Say | None = None  # where `say` would mix with JSON or a log
 
     @shared_property
     def shell(self) -> CheckedShell:
@@ -141,10 +141,8 @@ class RemoteCommandFailed(HostError):
         super().__init__("run nodeagent on", machine.name, cause[:MAX_MESSAGE_CHARACTERS])
         if exit_code in _ERROR_EXIT_CODES:
             self.exit_code = Exit(exit_code)
-
-    def __str__(self) -> str:
-        """Begin with the machine's name, because any command in the message must be run there."""
-        return f"on {self.target}: {one_line(self.cause)}"
+        # It begins with the machine's name, because any command in it must be run there.
+        self.advice = advise(f"on {self.target}: {one_line(self.cause)}")
 
 
 class NoMachineAnswers(HostError):
@@ -154,21 +152,19 @@ class NoMachineAnswers(HostError):
         kind = "server" if all(machine.role == "server" for machine in errors) else "machine"
         super().__init__("ask", "the cluster", f"no {kind} gives an answer")
         self.errors = errors
-        self.lines = [describe_error(machine, error) for machine, error in errors.items()]
+        lines = [describe_error(machine, error) for machine, error in errors.items()]
+        self.advice = advise(f"{self.cause}:").indented(*lines)
         for error in errors.values():
             if isinstance(error, (RemoteCommandFailed, WrongMachine)):
                 self.exit_code = error.exit_code
                 break
 
-    def __str__(self) -> str:
-        return join_messages("\n  ", [f"{self.cause}:", *self.lines])
 
-
-def describe_error(machine: Target, error: HostError) -> str:
+def describe_error(machine: Target, error: HostError) -> Advice:
     """Return one line with the machine's name, the cause and any hint."""
     if isinstance(error, RemoteCommandFailed):
-        return str(error)
-    return one_line(f"{machine.name}: {error.cause}" + in_parentheses(error.hint))
+        return error.advice
+    return printable(advise(f"{machine.name}: {error.cause}").with_hint(error.hint))
 
 
 def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
@@ -177,8 +173,8 @@ def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
         upgrade = shell_command("nodeagent", "push", cluster.directory.path, "--upgrade")
         raise RefusedError(
             f"{one_line(name)} has nodeagent {one_line(version[:20])}, which is too old for this "
-            f"release. First install {OLDEST_RELEASE} on this computer, and run:"
-            + own_line(upgrade)
+            f"release. First install {OLDEST_RELEASE} on this computer, and run:",
+            upgrade,
         )
 
 
@@ -259,7 +255,9 @@ def follow_command(
 ) -> int:
     """Run a long-running command, print its output line by line, and return its exit code."""
     show = print if "--json" in words else cluster.say
-    command = (str(paths.LAUNCHER), *words)
+    command = [str(paths.LAUNCHER), *words]
+    if "--json" not in words and sys.stdout.isatty() and sys.stderr.isatty():
+        command = ["env", f"NODEAGENT_COLUMNS={terminal_size().columns}", *command]
     producer = partial(stream_program, cluster, machine, command, stdin=stdin)
     exit_code: int = Exit.WAITING
     for _, event in merge_lines({machine.name: producer}):
@@ -268,7 +266,7 @@ def follow_command(
         if isinstance(event, int):
             exit_code = event
         else:
-            show(reword(one_line(event)))
+            show(relayed_output(reword(one_line(event))))
     return exit_code
 
 
@@ -294,9 +292,9 @@ def may_have_begun(machine: Target, command: str, error: HostError) -> HostError
     """Return the error for a lost connection during a command that must not be retried."""
     if isinstance(error, WrongMachine):  # it was not sent
         return error
-    hints = [error.hint] if error.hint else []
-    hints.append("if it had started there, it may still be running; it was not sent elsewhere")
-    return HostError(f"run {command} on", machine.name, error.cause, join_messages("; ", hints))
+    doubt = "if it had started there, it may still be running; it was not sent elsewhere"
+    hint = advise(error.hint).then(f"; {doubt}") if error.hint else doubt
+    return HostError(f"run {command} on", machine.name, error.cause, hint)
 
 
 def _failure(machine: Target, result: RemoteResult) -> RemoteCommandFailed:
@@ -313,7 +311,7 @@ def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:
         return
     cluster.say(f"on {machine.name}:")
     for line in lines:
-        cluster.say(f"  {line}")
+        cluster.say(relayed_output(line, margin="  "))
 
 
 def listed_servers(cluster: RemoteCluster) -> list[Target]:

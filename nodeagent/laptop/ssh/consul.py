@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from nodeagent.core import json_text, port_numbers
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, own_line
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
@@ -86,5 +87,5 @@ class RemoteConsul:
                 kind, cause = HostError, f"{server.name} answers {one_line(answer.body[:200])}"
             elif not cause:
                 kind, cause = NoLeader, "it has no leader"
-        hint = "see" + own_line(shell_command("nodeagent", "diagnose", self.cluster.directory.path))
+        hint = advise("see", shell_command("nodeagent", "diagnose", self.cluster.directory.path))
         return kind(self.purpose, "Consul", cause or "no server answers", hint)

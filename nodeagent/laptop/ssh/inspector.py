@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 
+from nodeagent.core.advice import Say, advise, printable
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, LoginError, in_parentheses, join_messages
+from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.bootstrap import machine_facts
@@ -33,10 +34,8 @@ class SeveralLoginsFailed(HostError):
 
     def __init__(self, errors: Sequence[HostError]) -> None:
         super().__init__("log in to", f"{len(errors)} machines", errors[0].cause)
-        lines = [
-            one_line(f"{each.target}: {each.cause}" + in_parentheses(each.hint)) for each in errors
-        ]
-        self.args = (join_messages("\n  ", [f"could not log in to {self.target}:", *lines]),)
+        lines = [advise(f"{each.target}: {each.cause}").with_hint(each.hint) for each in errors]
+        self.advice = advise(f"could not log in to {self.target}:").indented(*map(printable, lines))
 
 
 @frozen_dataclass
@@ -45,7 +44,7 @@ class SshInspector:
 
     shell: RemoteShell
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
 
     def inspect_all(
         self, targets: Sequence[Target], *, waits: bool = True
@@ -126,7 +125,9 @@ class SshInspector:
             if len(errors) == 1 or errors[-1].cause != errors[-2].cause:
                 activity = f"wait for it to accept our login: {one_line(errors[-1].cause)}"
                 self.say(Progress.of(target.name, f"{activity} ({_IF_LOGIN_IS_WRONG})"))
-        hint = "correct its login if that is wrong, or " + (errors[-1].hint or "run this again")
+        hint = advise(errors[-1].hint or "run this again").after(
+            "correct its login if that is wrong, or "
+        )
         raise LoginError("log in to", target.name, errors[-1].cause, hint)
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent import futures
 from pathlib import Path
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -56,7 +57,7 @@ class SshInstaller:
 
     shell: RemoteShell
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
     watcher: StatusWatcher
 
     def upload(self, target: Target, file: Path, destination: Path, digest: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.core.control_characters import one_line
+from nodeagent.core.progress import Verbatim
 from nodeagent.machine.ssh.login import RemoteResult
 
 MAX_MESSAGE_LENGTH = 600  # of a node's status
@@ -11,6 +12,11 @@ MAX_MESSAGE_LENGTH = 600  # of a node's status
 def failure_cause(result: RemoteResult) -> str:
     """Return why a command on a node has failed, in one line that is safe to print."""
     return relayed_line(result.last_line[:MAX_MESSAGE_LENGTH])
+
+
+def relayed_output(line: str, margin: str = "") -> str:
+    """Keep an indented line from being wrapped: half of a command could do harm when pasted."""
+    return Verbatim(margin + line) if line.startswith(" ") else margin + line
 
 
 def relayed_line(line: str) -> str:

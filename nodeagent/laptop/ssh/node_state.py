@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core import json_records
+from nodeagent.core.advice import Advice, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, RefusedError, WrongMachine, own_line
+from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
@@ -137,12 +138,11 @@ def servers_in(states: Mapping[Target, NodeState]) -> list[Target]:
     return sorted(servers, key=lambda each: states[each].status.state != "ready")
 
 
-def describe_drained(cluster: RemoteCluster, machine: Target, state: NodeState) -> str:
+def describe_drained(cluster: RemoteCluster, machine: Target, state: NodeState) -> Advice:
     command = draining_command(state.drained_marker)
     fix = command_to_finish(command, str(cluster.directory.path), machine.name)
-    return (
-        f"{machine.name}: is drained by a `{command}` that has not finished; this ends it:"
-        + own_line(fix)
+    return advise(
+        f"{machine.name}: is drained by a `{command}` that has not finished; this ends it:", fix
     )
 
 
@@ -173,8 +173,10 @@ def read_required_states(
     advice = "Fix that, and run this again."
     if any(machine.role == "server" or not needs_server for machine in states):
         advice = "Fix that, or add " + " ".join(f"--without {each.name}" for each in errors)
-    lines = [f"  {describe_error(machine, error)}" for machine, error in errors.items()]
-    raise RefusedError("\n".join(["could not read the state of these machines:", *lines, advice]))
+    lines = [describe_error(machine, error) for machine, error in errors.items()]
+    raise RefusedError(
+        [advise("could not read the state of these machines:").indented(*lines), advice]
+    )
 
 
 def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> None:
@@ -182,4 +184,4 @@ def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> 
         resume = shell_command(
             "nodeagent", "resume", cluster.directory.path, "--node", machine.name
         )
-        raise RefusedError(f"{machine.name} is paused; first run:" + own_line(resume))
+        raise RefusedError(f"{machine.name} is paused; first run:", resume)

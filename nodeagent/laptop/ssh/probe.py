@@ -15,6 +15,7 @@ from importlib import resources
 from typing import NamedTuple
 
 from nodeagent.core import json_text, port_numbers
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -116,7 +117,7 @@ class Probe:
         if blocked:
             raise RefusedError("\n".join(self._refusal(blocked)))
         if narrow:
-            raise RefusedError("\n".join(_size_refusal(narrow)))
+            raise RefusedError([*_size_refusal(narrow)])
         if not unknown:
             return ["The machines reach each other on the ports that were tested."]
         names = ", ".join(dict.fromkeys(route.receiver.name for route in unknown))
@@ -222,7 +223,7 @@ class Probe:
         )
 
 
-def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[str]:
+def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[Line]:
     yield "nothing was installed, because the network between the machines drops large packets:"
     for path in paths[:MAX_LINES]:
         yield (
@@ -235,7 +236,7 @@ def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[str]:
     yield f"Raise the MTU of that network, or lower the machines' MTU to {mtu}:"
     for sender, interface in dict.fromkeys((path.sender, path.interface) for path in paths):
         command = shell_command("ip", "link", "set", "dev", interface or "NAME", "mtu", mtu)
-        yield f"  {sender.login.command_line(command)}"
+        yield Fix(sender.login.command_line(command))
     yield "Set it in their network configuration too, so that it survives a reboot."
     yield "Then run this again."
 

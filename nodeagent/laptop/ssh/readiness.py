@@ -7,8 +7,9 @@ from dataclasses import field, replace
 from typing import Annotated
 
 from nodeagent.core import json_records
+from nodeagent.core.advice import Line, Say, advise
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, LoginError, join_messages, own_line
+from nodeagent.core.errors import Exit, HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
@@ -71,12 +72,12 @@ class NotReady(HostError):
     """A new node has not become ready."""
 
     def __init__(self, target: Target, status: NodeStatus) -> None:
-        hint = "for details, run" + own_line(target.login.command_line("nodeagent diagnose"))
+        hint = advise("for details, run", target.login.command_line("nodeagent diagnose"))
         super().__init__("wait for", target.name, status.message, hint)
         self.status = status
 
-    def followed_by(self, lines: Sequence[str]) -> NotReady:
-        self.args = (join_messages("\n", [str(self), *lines]),)
+    def followed_by(self, lines: Sequence[Line]) -> NotReady:
+        self.advice = self.advice.below(*lines)
         return self
 
 
@@ -86,7 +87,7 @@ class StatusWatcher:
 
     shell: RemoteShell
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
     #: Rewrites a node's status message for display on the user's computer.
     reword: Callable[[Target, str], str] = lambda _target, message: message
     _last_progress: dict[str, str] = field(default_factory=dict)  # by the machine's name

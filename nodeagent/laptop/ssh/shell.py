@@ -12,17 +12,16 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import IO
 
+from nodeagent.core.advice import Line, Say, advise
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import (
     HostError,
     LoginError,
     RefusedError,
     WrongMachine,
-    join_messages,
-    own_line,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
@@ -79,7 +78,7 @@ class CheckedShell:
         self,
         client: RemoteShell,
         directory: ClusterDirectory,
-        say: Callable[[str], None],
+        say: Say,
         *,
         accepts_new_machines: bool = False,
     ) -> None:
@@ -369,12 +368,12 @@ class CheckedShell:
     def _other_keys_error(self, login: str, *, is_worker: bool) -> WrongMachine:
         source = self._directory.fingerprints_source() if self._recorded else self._learned_from
         problem = f"is a node of another cluster of this name: its keys are not those of {source}"
-        other_fixes = []
+        other_fixes: list[Line] = []
         if is_worker:
             other_fixes.append("if it has missed `secrets rotate ca`, give it the new keys")
         if not self._learned:  # no server has the directory's key
             command = self._directory.command_to_forget_keys()
-            other_fixes.append("if the cluster was recreated:" + own_line(command))
+            other_fixes.append(advise("if the cluster was recreated:", command))
         return self._wrong_cluster_error(login, problem, *other_fixes)
 
     def _unconfirmed_error(self) -> RefusedError:
@@ -384,17 +383,18 @@ class CheckedShell:
         return RefusedError(
             f"{directory.path} has neither keys nor fingerprints, and only {self._learned_from} "
             f"answers, which could be in another cluster of this name. Check its login in "
-            f"{directory.machines_file}. If that is right, run:"
-            + own_line(f"{shell_command('echo', key)} >>{file}")
+            f"{directory.machines_file}. If that is right, run:",
+            f"{shell_command('echo', key)} >>{file}",
         )
 
-    def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
+    def _wrong_cluster_error(self, login: str, problem: str, *other_fixes: Line) -> WrongMachine:
         fix = f"correct its line in {self._directory.machines_file}"
         if not self._lines(login):
             fix = (
                 "take it out of the list, or out of that cluster (nodeagent leave, then nodeagent "
                 "reset there)"
             )
-        return WrongMachine(
-            self._name(login), problem, join_messages("; or, ", [fix, *other_fixes])
-        )
+        advice = advise(fix)
+        for other in other_fixes:
+            advice = advice.then(advise(other).after("; or, "))
+        return WrongMachine(self._name(login), problem, advice)

@@ -26,8 +26,9 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import IO
 
+from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, LoginError, own_line
+from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.ssh import connections, interpreter, pipes, remote_programs
@@ -66,7 +67,7 @@ class HostKeyMismatch(HostError):
     def __init__(self, machines: str, keys: str, commands: str) -> None:
         self.keys = keys
         self.commands = commands
-        hint = "if a provider gave an old address to a new machine:" + own_line(commands)
+        hint = advise("if a provider gave an old address to a new machine:", commands)
         super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
 
 
@@ -338,7 +339,9 @@ class SshClient:
         """Return a result, or raise the error for a login that has failed."""
         exit_code = result.exit_code
         if exit_code and _SUDO_WANTS_PASSWORD.match(result.last_line):
-            hint = f"give {Login.parse(machine).user} sudo without a password, or log in as root"
+            hint: Line = (
+                f"give {Login.parse(machine).user} sudo without a password, or log in as root"
+            )
             reason = result.last_line[:MAX_MESSAGE_CHARACTERS]
             raise HostError("run a command on", machine, reason, hint)
         if other_user := _NAMES_OTHER_USER.match(result.output):
@@ -348,9 +351,9 @@ class SshClient:
         if exit_code and _PASSWORD_EXPIRED in result.errors:
             self._connection(machine).abandon()  # it would be refused after the change, too
             login = Login.parse(machine)
-            hint = "log in once to set a new one, and run this again:"
+            hint = advise("log in once to set a new one, and run this again:", login.command_line())
             cause = f"the password of {login.user} has expired"
-            raise HostError("log in to", machine, cause, hint + own_line(login.command_line()))
+            raise HostError("log in to", machine, cause, hint)
         if result.output.startswith(_ASKS_TO_WAIT):
             self._connection(machine).abandon()
             raise LoginError("log in to", machine, result.output.strip()[:MAX_MESSAGE_CHARACTERS])
@@ -358,9 +361,9 @@ class SshClient:
             return result
         if result.last_line.endswith("verification failed."):
             raise self._known_hosts_of(machine).rejection(machine, result.errors.strip())
-        hint = "try:" + own_line(Login.parse(machine).command_line())
+        hint = advise("try:", Login.parse(machine).command_line())
         if "Permission denied" in result.last_line:
-            hint = "run ssh-add if your key has a passphrase, or " + hint
+            hint = advise(hint).after("run ssh-add if your key has a passphrase, or ")
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
     def attach(
@@ -382,7 +385,7 @@ class SshClient:
         except OSError as error:
             raise HostError("run", "ssh", error) from error
         if exit_code == SSH_ERROR_EXIT_CODE:
-            hint = "try:" + own_line(Login.parse(machine).command_line())
+            hint = advise("try:", Login.parse(machine).command_line())
             raise LoginError("run a command on", machine, "the connection has failed", hint)
         return exit_code
 

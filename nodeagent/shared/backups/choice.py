@@ -18,6 +18,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -97,17 +98,19 @@ class Option:
     selection: Selection
 
 
-def refusal(reasons: Iterable[str], options: Sequence[Option], command: Sequence[str]) -> str:
+def refusal(
+    reasons: Iterable[str], options: Sequence[Option], command: Sequence[str]
+) -> list[Line]:
     """Return the error text that lists the candidates; `command` has no --at or --from."""
     lines = ["nothing was restored, because it is not certain which backup you mean:"]
     lines += [f"  {reason}" for reason in dict.fromkeys(reasons)]
-    return "\n".join([*lines, *option_lines(options, command)])
+    return [*lines, *option_lines(options, command)]
 
 
-def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[str]:
+def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[Line]:
     for option in options:
         yield f"To restore {option.purpose}:"
-        yield f"  {shell_command(*command, *option.selection.words)}"
+        yield Fix(shell_command(*command, *option.selection.words))
 
 
 # -- Cluster backups
@@ -605,19 +608,19 @@ def alternatives_for_missing(
         yield "To let its service start as it is:", ["--empty"]
 
 
-def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -> str:
+def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -> list[Line]:
     """Return the refusal for volumes without a backup; `command` is as for `refusal`."""
     when = f" up to {selection.at}" if selection.at else ""
     has_others = len(chosen.missing) < len(chosen.restore.volumes)
     together = " from the same time as the others" if has_others else ""
     stored_names = {each.name: each.stored_name for each in chosen.restore.volumes}
     names = " and ".join(stored_names.get(name, name) for name in chosen.missing)
-    lines = [f"nothing was changed: there is no backup of {names}{when}{together}"]
+    lines: list[Line] = [f"nothing was changed: there is no backup of {names}{when}{together}"]
     for purpose, words in alternatives_for_missing(chosen, selection):
         start = command[:4] if words == ["--empty"] else command  # it allows no other option
         end = words[: words.index("--node")] if "--node" in set(command) & set(words) else words
-        lines += [purpose, f"  {shell_command(*start, *end)}"]
-    return "\n".join(lines)
+        lines += [purpose, Fix(shell_command(*start, *end))]
+    return lines
 
 
 def _created_at(backups: Sequence[VolumeBackup]) -> float:

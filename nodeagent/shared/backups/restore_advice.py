@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -26,12 +27,12 @@ def subject_of(restore: VolumeRestore) -> str:
     return restore.services[0] if restore.services else f"volume/{restore.names[0]}"
 
 
-def how_to_cancel(restore: VolumeRestore, directory: str) -> list[str]:
+def how_to_cancel(restore: VolumeRestore, directory: str) -> list[Line]:
     """Return the lines that advise cancelling a move; none for a restore, or if it is too late."""
     if not (restore.is_move and restore.is_running) or restore.state == "returning":
         return []
     words = ["nodeagent", "move", directory, subject_of(restore), restore.source]
-    return ["Or, to cancel it:", f"  {shell_command(*words)}"]
+    return ["Or, to cancel it:", Fix(shell_command(*words))]
 
 
 def free_node(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nodeagent.core.advice import Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.shared.fixes import (
     A_SERVER,
@@ -108,9 +109,9 @@ def _keeper(data: LocalData) -> str:
 # -- The data of stopped tasks
 
 
-def stopped_advice(entries: Sequence[LocalData]) -> list[str]:
+def stopped_advice(entries: Sequence[LocalData]) -> list[Line]:
     """Return the lines with both choices, for the stopped tasks of one service."""
-    keep = [f"  {each}" for each in keep_commands(entries)]
+    keep = keep_commands(entries)
     return [keep_sentence(entries) + (":" if keep else "."), *keep, *delete_advice(entries)]
 
 
@@ -154,8 +155,8 @@ def saved_name(data: LocalData, volume: AnonymousData) -> str:
     return f"{data.service}.{volume.name[:12]}"
 
 
-def delete_advice(entries: Sequence[LocalData]) -> list[str]:
-    return ["Or, to delete that data:", *(f"  {each}" for each in delete_commands(entries))]
+def delete_advice(entries: Sequence[LocalData]) -> list[Line]:
+    return ["Or, to delete that data:", *delete_commands(entries)]
 
 
 def delete_commands(entries: Sequence[LocalData]) -> Fixes:

@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent.cli import main
-from nodeagent.commands.messages import say, wrap_message
-from nodeagent.core.errors import Exit, HostError, in_parentheses, join_messages, own_line
+from nodeagent.commands.messages import say
+from nodeagent.core.advice import Fix, advise, join_lines, render
+from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.progress import Progress
+from nodeagent.laptop.ssh.messages import relayed_output
 from nodeagent.machine import standard_streams
 
 
@@ -37,36 +39,36 @@ def on_terminal(monkeypatch: pytest.MonkeyPatch, kind: str = "xterm") -> Termina
     ("message", "lines"),
     [
         pytest.param(
-            "birch is paused: run" + own_line("ssh -p 22 root@b nodeagent resume"),
+            advise("birch is paused: run", "ssh -p 22 root@b nodeagent resume"),
             ["birch is paused: run", "    ssh -p 22 root@b nodeagent resume"],
             id="at-the-end",
         ),
         pytest.param(
-            "It fails. See" + own_line("nodeagent diagnose demo") + ", and then push again",
+            advise("It fails. See", "nodeagent diagnose demo").then(", and then push again"),
             ["It fails. See", "    nodeagent diagnose demo", "  and then push again"],
             id="in-the-middle",
         ),
         pytest.param(
-            "denied (publickey)"
-            + in_parentheses("try:" + own_line("ssh root@10.0.0.1"))
-            + "; or add --destroyed",
+            advise("denied (publickey)")
+            .with_hint(advise("try:", "ssh root@10.0.0.1"))
+            .then("; or add --destroyed"),
             ["denied (publickey)", "  try:", "    ssh root@10.0.0.1", "  or add --destroyed"],
             id="in-a-parenthesis",
         ),
         pytest.param(
-            join_messages("\n", ["run" + own_line("git pull"), "or" + own_line("mv a .")]),
+            join_lines([advise("run", "git pull"), advise("or", "mv a .")]),
             ["run", "    git pull", "or", "    mv a ."],
             id="on-several-lines",
         ),
         pytest.param(
-            "run:" + own_line("nodeagent logs demo on and for."),
+            advise("run:", "nodeagent logs demo on and for."),
             ["run:", "    nodeagent logs demo on and for."],
             id="with-arguments-that-look-like-english",
         ),
         pytest.param(
-            "To continue:\n  nodeagent restore demo shop_db --node worker1",
+            join_lines(["To continue:", Fix("nodeagent restore demo shop_db --node worker1")]),
             ["To continue:", "  nodeagent restore demo shop_db \\", "    --node worker1"],
-            id="from-another-machine",
+            id="below-its-sentence",
         ),
         pytest.param(
             "it is an older copy, so run `nodeagent push demo`.",
@@ -84,8 +86,9 @@ def on_terminal(monkeypatch: pytest.MonkeyPatch, kind: str = "xterm") -> Termina
             id="one-that-failed",
         ),
         pytest.param(
-            "a.yaml:3: is wrong"
-            + in_parentheses("indent the keys of one section by the same number"),
+            advise("a.yaml:3: is wrong").with_hint(
+                "indent the keys of one section by the same number"
+            ),
             ["a.yaml:3: is wrong", "  indent the keys of one section by the", "    same number"],
             id="a-long-hint",
         ),
@@ -94,14 +97,14 @@ def on_terminal(monkeypatch: pytest.MonkeyPatch, kind: str = "xterm") -> Termina
     ],
 )
 def test_a_command_gets_a_line_of_its_own(message: str, lines: list[str]) -> None:
-    assert wrap_message(message, 40).split("\n") == lines
+    assert render(message, 40) == lines
 
 
 def test_a_long_command_is_the_same_for_the_shell() -> None:
     command = "ssh-keygen -R '[10.0.0.1]:22' -f 'a b, c/hosts' && ssh-keygen -R ::1 -f ../a.b/hosts"
-    error = HostError("trust", "b", "no", "if it is new:" + own_line(command))
+    error = HostError("trust", "b", "no", advise("if it is new:", command))
     assert str(error) == f"could not trust b: no (if it is new: {command})"
-    _, _, *lines = wrap_message(str(error), 40).split("\n")
+    _, _, *lines = render(error.advice, 40)
     assert max(map(len, lines)) <= 40
     assert shlex.split("\n".join(lines).replace("\\\n", "")) == shlex.split(command)
 
@@ -115,6 +118,32 @@ def test_an_error_is_wrapped_only_on_a_terminal(
     terminal = on_terminal(monkeypatch)
     assert main(["bootstrap", "no-such"]) == Exit.USAGE
     assert terminal.getvalue() == f"{text}\n    {command}\n"
+
+
+def test_an_f_string_cannot_turn_a_command_into_words():
+    with pytest.raises(TypeError):
+        _ = f"{advise('run', 'git pull')}, and push again"
+
+
+@pytest.mark.parametrize(
+    ("width", "command"),
+    [
+        pytest.param("40", "  nodeagent restore demo shop_db \\\n    --node worker1", id="told"),
+        pytest.param("", "  nodeagent restore demo shop_db --node worker1", id="as-0.7.0"),
+    ],
+)
+def test_a_command_from_a_node_can_be_pasted(monkeypatch, capfd, width, command):
+    monkeypatch.setenv("NODEAGENT_COLUMNS", width)
+    say("To continue the restore that has not finished:")
+    say(Fix("nodeagent restore demo shop_db --node worker1"))
+    sent = capfd.readouterr().out
+    terminal = on_terminal(monkeypatch)
+    standard_streams.prepare()
+    for line in sent.splitlines():
+        say(relayed_output(line))
+    sys.stderr.write(sent)
+    shown = f"To continue the restore that has not\n  finished:\n{command}\n"
+    assert terminal.getvalue() == shown * 2
 
 
 def test_the_command_in_a_files_hint_is_the_last_line(

@@ -45,6 +45,7 @@ from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.swarm_listing import SwarmListing
 from tests.unit.agent.operations.restore.moving_cluster import KEYS, NODES
 from tests.unit.branches import Killed
+from tests.unit.expect import Said
 from tests.unit.histories.cluster import Cluster
 
 Files = dict[str, dict[str, Any]]  # the content of each Compose file, by its name without .yaml
@@ -146,7 +147,7 @@ class Operator:
     is_suspended_now: Callable[[], bool] = lambda: False
     witness: Witness = field(default_factory=Witness)
     arguments: Namespace = field(default_factory=Namespace)  # of `deploy` and `rollback`
-    said: list[str] = field(default_factory=list)
+    said: Said = field(default_factory=Said)
     error: BaseException | None = None
     is_waiting: bool = False  # for time to pass
     is_asking: bool = False

@@ -37,6 +37,7 @@ from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
+from tests.unit.expect import Said
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node, Service
 from tests.unit.laptop.fake_ssh import FakeSsh
@@ -414,7 +415,7 @@ class Laptop:
         is_secured: bool = False,
     ) -> None:
         self.directory = ClusterDirectory(Path("demo"), FakeFiles({}))
-        self.said: list[str] = []
+        self.said = Said()
         self.model = ClusterModel()
         self.shell = Shell(self.model)
         self._usual = CLUSTER_YAML.replace("security: off\n", "") if is_secured else CLUSTER_YAML

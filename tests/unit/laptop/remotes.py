@@ -29,6 +29,7 @@ from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
+from tests.unit.expect import Said
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
 from tests.unit.laptop.fake_ssh import FakeSsh
 
@@ -263,7 +264,7 @@ class Rig:
 
     shell: FakeShell
     files: FakeFiles = field(default_factory=lambda: FakeFiles({}))
-    said: list[str] = field(default_factory=list)
+    said: Said = field(default_factory=Said)
     text: str = LIST
     servers: Sequence[str] = ()
     program: str = "nodeagent-x86_64.pyz"

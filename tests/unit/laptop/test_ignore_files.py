@@ -25,6 +25,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.volumes import download_stream
 from tests.lab.rig.pages import DOCS
 from tests.unit.branches import Killed
+from tests.unit.expect import Said
 from tests.unit.machine.volumes.test_download_stream import TOP, member, stream_of
 
 STACK = """\
@@ -78,19 +79,19 @@ def exposed():
 
 
 def deploy(stack):
-    said: list[str] = []
+    said = Said()
     _ignore_secret_files(read_project([Path(stack)], {}), LocalFiles(), said.append)
     return said
 
 
 def ignore(*names):
-    said: list[str] = []
+    said = Said()
     keep_out(LocalFiles(), "it", list(map(Path, names)), said.append)
     return said
 
 
 def ignore_keys(directory):
-    said: list[str] = []
+    said = Said()
     ClusterDirectory(Path(directory), LocalFiles()).ignore_keys(said.append)
     return said
 

@@ -13,9 +13,9 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import COMMANDS, PUBLIC_COMMANDS
-from nodeagent.commands.messages import wrap_message
+from nodeagent.core.advice import advise, render
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, own_line
+from nodeagent.core.errors import HostError
 from tests.unit.laptop.sequences import use_simulated_adapters
 from tests.unit.laptop.test_changing_commands import with_releases
 from tests.unit.users_text.texts import START, split_by_a_shell, texts
@@ -128,6 +128,6 @@ def test_an_argument_is_refused_or_arrives_unchanged(words, run):
 def test_a_command_that_is_wrapped_on_a_terminal_has_the_same_words(columns):
     for text in texts("wrapped", 20):
         words = ["nodeagent", "restore", text, f"volume/{text} and {text}", "--node", text]
-        message = "To fix it, run:" + own_line(shell_command(*words))
-        _, *lines = wrap_message(message, columns).split("\n")
+        message = advise("To fix it, run:", shell_command(*words))
+        _, *lines = render(message, columns)
         assert split_by_a_shell("\n".join(lines).strip()) == words

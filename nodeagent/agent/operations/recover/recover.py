@@ -15,9 +15,8 @@ rounds is on the disk or in the cluster, so a run that was killed can simply be 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, StartUnit
@@ -47,8 +46,9 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 from nodeagent.agent.steps import consul, node_spec
 from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.advice import Line, Say, advise, join_lines
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError, own_line
+from nodeagent.core.errors import HostError, NoAnswer, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
@@ -62,7 +62,6 @@ from nodeagent.shared.records.recovery_records import (
 )
 from nodeagent.spec.spec import NodeSpec
 
-Say = Callable[[str], None]  # shows a line to the operator
 # For the whole run. The Engine needs most of it: it takes up to 90 s to stop, and then has to
 # start.
 TIMEOUT_S = 600.0
@@ -77,7 +76,7 @@ class RecoveryRequest:
     rejoin: bool = False  # join the server that has recovered, instead of continuing alone
 
 
-def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> bool:
+def run(host: Host, request: RecoveryRequest, say: Say, *, is_plan: bool) -> bool:
     """Show the plan, or recover; return whether nothing is left to do.
 
     Raises UsageError on a worker.
@@ -85,7 +84,6 @@ def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> bool:
     spec = node_spec.load(host)
     if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
-    say = partial(print, flush=True)
     if is_plan:
         return show_plan(spec, host, request, say)
     refuse_if_paused(host.files)
@@ -93,13 +91,13 @@ def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> bool:
     return True
 
 
-def evidence(state: RecoveryState) -> Iterator[str]:
+def evidence(state: RecoveryState) -> Iterator[Line]:
     """Yield the facts that the plan is based on: a line for each server, and one for the Swarm."""
     if state.raft is None:
         if state.database_error:
             yield f"Consul cannot read its database here: {state.database_error}"
         else:
-            yield "Consul does not answer here:" + own_line("systemctl start nodeagent")
+            yield advise("Consul does not answer here:", "systemctl start nodeagent")
         return
     leader = without_port(state.leader) or "none"
     yield f"Consul's leader: {leader}"
@@ -165,7 +163,7 @@ def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) ->
     command = _recover_command(request.gone)
     if request.rejoin:
         command += " --rejoin"
-    say("Nothing is done yet:" + own_line(command))
+    say(advise("Nothing is done yet:", command))
     return False
 
 
@@ -190,11 +188,12 @@ def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, appl
         copies_directory = request.copies_directory
     say(f"done: {plan.summary}; what was there before is in {copies_directory}")
     if spec.servers == 1:
-        say("Next, on each worker that is not ready:" + own_line(f"sudo {NEW_TOKEN_COMMAND}"))
+        say(advise("Next, on each worker that is not ready:", f"sudo {NEW_TOKEN_COMMAND}"))
     elif not request.rejoin:
         say(
-            "Next, on each other server that survived:"
-            + own_line("sudo nodeagent recover --yes --rejoin")
+            advise(
+                "Next, on each other server that survived:", "sudo nodeagent recover --yes --rejoin"
+            )
         )
         say(f"Then boot new servers with the same user-data, until there are {spec.servers}.")
 
@@ -244,7 +243,7 @@ class _RecoveryRun:
         if not self.has_printed_evidence:
             self.has_printed_evidence = True
             lines = evidence(state)
-            self.say("\n".join(lines))
+            self.say(join_lines(lines))
         _refuse_if_blocked(plan, state)
         for planned in plan.changes:
             self._print_and_apply(planned, self.host)

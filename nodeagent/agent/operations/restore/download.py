@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import IO
 
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
+from nodeagent.core.advice import Fix, Line, Say
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.quantities import format_time
@@ -23,7 +24,7 @@ def send(
     request: RestoreRequest,
     choices: Sequence[Choice],
     storage: Storage,
-    say: Callable[[str], None],
+    say: Say,
     output: IO[bytes],
 ) -> None:
     """Print the plan, and write the stream; raises RefusedError and HostError."""
@@ -60,7 +61,7 @@ def _requested_part(request: RestoreRequest, restore: VolumeRestore) -> VolumeRe
 
 def _one_at_a_time_error(request: RestoreRequest, backups: Sequence[VolumeBackup]) -> RefusedError:
     reason = "--path needs a single volume" if request.path else "some volumes have the same name"
-    lines = [f"nothing was downloaded, because {reason}. Download one at a time:"]
+    lines: list[Line] = [f"nothing was downloaded, because {reason}. Download one at a time:"]
     for backup in backups:
         single = replace(request, kind="volume", name=backup.volume)
         if sum(each.volume == backup.volume for each in backups) > 1:
@@ -68,8 +69,8 @@ def _one_at_a_time_error(request: RestoreRequest, backups: Sequence[VolumeBackup
         if not request.path:
             directory = PurePosixPath(request.download, backup.node, backup.volume.lstrip("/"))
             single = replace(single, download=str(directory.parent))
-        lines.append(f"  {shell_command(*single.whole_command)}")
-    return RefusedError("\n".join(lines))
+        lines.append(Fix(shell_command(*single.whole_command)))
+    return RefusedError(lines)
 
 
 def _find_part(request: RestoreRequest, storage: Storage, backup: VolumeBackup) -> SnapshotPart:

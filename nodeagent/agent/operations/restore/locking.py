@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.machine.protocols import Host
@@ -40,6 +41,8 @@ def lock_for(
 
 def outdated_plan_error(command: Sequence[str]) -> RefusedError:
     return RefusedError(
-        "nothing was changed, because the plan is out of date. To see the new plan:\n"
-        f"  {shell_command(*command)}"
+        [
+            "nothing was changed, because the plan is out of date. To see the new plan:",
+            Fix(shell_command(*command)),
+        ]
     )

@@ -15,6 +15,7 @@ from dataclasses import replace
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.core import json_records, paths
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -72,7 +73,7 @@ class DirectoryChecks:
         for node, answer in answers.items():
             for obstacle in answer.obstacles:
                 if obstacle.name in restore.names:
-                    raise RefusedError("\n".join(self._refusal(restore, node, obstacle)))
+                    raise RefusedError([*self._refusal(restore, node, obstacle)])
         has_files = answers[restore.node].with_files if restore.relocates else ()
         kept = [name for name in restore.names if name in has_files]
         silent = [node for node, answer in answers.items() if not answer.is_answered]
@@ -87,8 +88,11 @@ class DirectoryChecks:
         if old := self.records.outdated(*asked, needed=CHECKS_FORMAT):
             push = shell_command("nodeagent", "push", self.directory, "--upgrade")
             raise RefusedError(
-                f"{old[0]} has an earlier release, which does not check what else is in a "
-                f"directory before it replaces it. Upgrade it first:\n  {push}"
+                [
+                    f"{old[0]} has an earlier release, which does not check what else is in a "
+                    f"directory before it replaces it. Upgrade it first:",
+                    Fix(push),
+                ]
             )
 
     def _ask(self, asked: Mapping[str, Replacement]) -> dict[str, DirectoryCheck]:
@@ -126,7 +130,7 @@ class DirectoryChecks:
 
     # -- Advice
 
-    def _refusal(self, restore: VolumeRestore, node: str, obstacle: Obstacle) -> Iterator[str]:
+    def _refusal(self, restore: VolumeRestore, node: str, obstacle: Obstacle) -> Iterator[Line]:
         name, is_other_data = obstacle.name, node == restore.node and restore.relocates
         reason = safe_line(obstacle.reason)
         yield one_line(
@@ -152,7 +156,7 @@ class DirectoryChecks:
                 path = safe_line(obstacle.spelled)
                 forget = ("docker", "node", "update", "--label-rm", location_label(path), node)
                 yield f"If no stack will mount {path} again, run this first:"
-                yield f"  {shell_command('nodeagent', 'ssh', self.directory, '--', *forget)}"
+                yield Fix(shell_command("nodeagent", "ssh", self.directory, "--", *forget))
                 yield "Otherwise, give the data a directory of its own:"
             else:
                 yield "Give the data a directory of its own, which leaves this one as it is:"
@@ -160,7 +164,7 @@ class DirectoryChecks:
 
     def _way_to_own_directory(
         self, restore: VolumeRestore, obstacle: Obstacle, node: str
-    ) -> Iterator[str]:
+    ) -> Iterator[Line]:
         """A restore under another name replaces nothing. A move continues from there."""
         name, request = obstacle.name, self.request
         services = backup_volumes.users(self.swarm.by_name, [name])
@@ -171,9 +175,9 @@ class DirectoryChecks:
         copy = RestoreRequest("volume", stored, self.directory, node=home, new_name=new)
         if scaled := [f"{each.name}=0" for each in services if each.is_replicated]:
             scale = ("docker", "service", "scale", "--detach", *scaled)
-            yield f"  {shell_command('nodeagent', 'ssh', self.directory, '--', *scale)}"
+            yield Fix(shell_command("nodeagent", "ssh", self.directory, "--", *scale))
         if request is None:
-            yield f"  {shell_command(*copy.command, '--backup-first')}"
+            yield Fix(shell_command(*copy.command, "--backup-first"))
         else:
             yield from _restores_beside(restore, request, copy, name)
         if services:
@@ -186,22 +190,22 @@ class DirectoryChecks:
         if request is None:
             subject = subject_of(restore) if services else f"volume/{new}"
             yield "Then move it:"
-            yield f"  {shell_command('nodeagent', 'move', self.directory, subject, restore.node)}"
+            yield Fix(shell_command("nodeagent", "move", self.directory, subject, restore.node))
 
 
 def _restores_beside(
     restore: VolumeRestore, request: RestoreRequest, copy: RestoreRequest, name: str
-) -> Iterator[str]:
+) -> Iterator[Line]:
     """Yield the commands that restore the backup which the plan has chosen, and the rest."""
     backup = next(each.backup for each in restore.volumes if each.name == name)
     assert backup is not None
     selection = Selection(exact_time(backup.taken_at), (backup.repository,))
-    yield f"  {shell_command(*replace(copy, selection=selection).whole_command)}"
+    yield Fix(shell_command(*replace(copy, selection=selection).whole_command))
     if restore.names != [name]:
-        yield f"  {shell_command(*replace(request, keep=(*request.keep, name)).whole_command)}"
+        yield Fix(shell_command(*replace(request, keep=(*request.keep, name)).whole_command))
     elif restore.is_awaited and restore.services:
         empty = ("nodeagent", "restore", request.directory, restore.services[0], "--empty")
-        yield f"  {shell_command(*empty)}"
+        yield Fix(shell_command(*empty))
 
 
 def _own_name(obstacle: Obstacle, services: Sequence[SwarmService], *, is_on_home: bool) -> str:

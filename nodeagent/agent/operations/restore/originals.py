@@ -12,6 +12,7 @@ from dataclasses import replace
 from nodeagent.agent.features.volumes.backup.backup_command import back_up_now
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.operations.restore.volume_plan import VolumePlanner
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -62,7 +63,7 @@ def back_up(spec: NodeSpec, host: Host) -> NewBackups:
 
 def remarks(
     planner: VolumePlanner, restores: Sequence[VolumeRestore], new: NewBackups | None
-) -> list[str]:
+) -> list[Line]:
     """Return the lines that say what the chosen backups lack; raises RefusedError."""
     request = planner.request
     older = _older_than_originals(planner, restores, new)
@@ -73,8 +74,10 @@ def remarks(
     backup, node = older[0]
     current = shell_command(*replace(request, is_backed_up_first=True).whole_command)
     if new is not None:
-        lines = [f"nothing was restored, because {node} has no new backup of {backup.volume}."]
-        raise RefusedError("\n".join([*lines, *new.failures, "To try again:", f"  {current}"]))
+        lines: list[Line] = [
+            f"nothing was restored, because {node} has no new backup of {backup.volume}."
+        ]
+        raise RefusedError([*lines, *new.failures, "To try again:", Fix(current)])
     subject = (
         f"{backup.volume} is still on {node}, and may have changed since its backup of "
         f"{format_time(backup.taken_at)}"
@@ -84,15 +87,15 @@ def remarks(
         return [
             f"{subject}. For a copy with all of its data, stop its services on a server, and "
             "restore a new backup:",
-            f"  {scale}",
-            f"  {current}",
+            Fix(scale),
+            Fix(current),
         ]
     taken_at = [volume.backup.taken_at for r in restores for volume in r.volumes if volume.backup]
     selection = replace(request.selection, at=exact_time(max(taken_at)))
     lines = [f"nothing was restored, because {subject}."]
-    lines += ["To restore what it has now:", f"  {current}", "To restore that backup anyway:"]
-    lines.append(f"  {shell_command(*replace(request, selection=selection).whole_command)}")
-    raise RefusedError("\n".join(lines))
+    lines += ["To restore what it has now:", Fix(current), "To restore that backup anyway:"]
+    lines.append(Fix(shell_command(*replace(request, selection=selection).whole_command)))
+    raise RefusedError(lines)
 
 
 def _home_of(planner: VolumePlanner, volume: str) -> list[str]:

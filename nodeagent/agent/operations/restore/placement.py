@@ -8,6 +8,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.transfer import pinning
 from nodeagent.agent.features.volumes.transfer.restore_coordinator import UNBLOCK_TIMEOUT_S
 from nodeagent.agent.operations.restore.waiting import POLL_S
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.model import JsonObject
@@ -32,8 +33,8 @@ def check_admitted(restore: VolumeRestore, swarm: SwarmListing) -> None:
     if commands:
         names = ", ".join(restore.services)
         heading = f"nothing was changed, because {names} cannot run on {restore.node}."
-        lines = [f"{heading} To allow that, run this on a server first:"]
-        raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
+        lines: list[Line] = [f"{heading} To allow that, run this on a server first:"]
+        raise RefusedError([*lines, *(Fix(each) for each in dict.fromkeys(commands))])
 
 
 def check_anonymous_volumes(restore: VolumeRestore, locations: Locations) -> None:

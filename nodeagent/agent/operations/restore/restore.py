@@ -38,8 +38,9 @@ from nodeagent.agent.operations.restore.volume_plan import (
 )
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix, Line, Say, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, RefusedError, UsageError, own_line
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.tools import BackupTools
@@ -104,13 +105,13 @@ class RestorePlan:
     """What a request changes in the cluster as the planner has read it."""
 
     planner: VolumePlanner
-    lines: Sequence[str]  # describe it to the user
+    lines: Sequence[Line]  # describe it to the user
     question: str = ""  # "": it replaces no data, or only continues
     restores: Sequence[VolumeRestore] = ()  # to be recorded
     ended: Sequence[VolumeRestore] = ()  # earlier restores, which these replace
     begun: Sequence[VolumeRestore] = ()  # by an earlier run of the same command
     moves: Sequence[VolumeRestore] = ()  # those whose services get a pin
-    remarks: Sequence[str] = ()  # the last of the lines, which are repeated at the end
+    remarks: Sequence[Line] = ()  # the last of the lines, which are repeated at the end
 
     @property
     def changes_nothing(self) -> bool:
@@ -139,7 +140,7 @@ class RestoreOperation:
     host: Host
     tools: BackupTools
     request: RestoreRequest
-    say: Callable[[str], None]
+    say: Say
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError on "no"
     given_backup: contents.Backup | None = field(
         default=None, repr=False
@@ -179,7 +180,7 @@ class RestoreOperation:
         if not wanted:
             listing = shell_command("nodeagent", "restore", self.request.directory)
             problem = f"{self.request.name} has no backed-up volume to download"
-            raise RefusedError(f"{problem}. To see the volumes, run:" + own_line(listing))
+            raise RefusedError(f"{problem}. To see the volumes, run:", listing)
         choices = planner.choose_snapshots(wanted, self._read_backups_of(wanted, planner.records))
         download.send(self.request, choices, storage, self.say, output)
         return Exit.OK
@@ -300,7 +301,7 @@ class RestoreOperation:
         ):
             raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
 
-    def _describe(self, planner: VolumePlanner, choices: Sequence[Choice]) -> Iterator[str]:
+    def _describe(self, planner: VolumePlanner, choices: Sequence[Choice]) -> Iterator[Line]:
         backup, missing = planner.subject.backup, planner.missing
         if backup and missing:
             taken_at = format_time(backup.manifest.taken_at)
@@ -408,7 +409,7 @@ class RestoreOperation:
             if each.saved and not each.error:
                 self.say(f"To undo the restore on {each.node}:")
                 for command in undo_commands(each, planner):
-                    self.say(f"  {shell_command(*command)}")
+                    self.say(Fix(shell_command(*command)))
         waiting.raise_failures(finished, self.request)
         waiting.until_up(self.host, finished, created, self.request.directory, self.say)
         restored = {*created, *(name for each in finished for name in each.services)}
@@ -468,7 +469,7 @@ class RestoreOperation:
         if not present:
             commands = self._with_full_names(swarm.by_name) if request.kind != "stack" else []
             suggestion = ["Or did you mean:", *commands] if commands else []
-            raise RefusedError("\n".join([self._why_not_found(), *suggestion]))
+            raise RefusedError([self._why_not_found(), *suggestion])
         return RestoreSubject(present)
 
     def _services_named(self, services: Sequence[SwarmService], name: str) -> list[SwarmService]:
@@ -504,15 +505,15 @@ class RestoreOperation:
         known = {each.volume for each in self._all_volumes.volumes}
         known.update(ClusterRecords.read(self.spec, self.host).locations(swarm).volumes)
         if name not in known and (commands := self._with_full_names(known)):
-            raise RefusedError("\n".join([f"there is no volume {name}. Did you mean:", *commands]))
+            raise RefusedError([f"there is no volume {name}. Did you mean:", *commands])
 
-    def _with_full_names(self, names: Iterable[str]) -> list[str]:
+    def _with_full_names(self, names: Iterable[str]) -> list[Line]:
         """Return the command for each of these names that is the requested one, with a stack's."""
         request = self.request
         found = sorted(name for name in names if name.endswith(f"_{request.name}"))[:MAX_OPTIONS]
         commands = [replace(request, name=name).whole_command for name in found]
         plan = ["--plan"] if request.is_plan else []
-        return [f"  {shell_command(*command, *plan)}" for command in commands]
+        return [Fix(shell_command(*command, *plan)) for command in commands]
 
     def _find_renamed(self, swarm: SwarmListing) -> RestoreSubject:
         """Resolve --as: match a service's volumes by mount target, and a stack's by name."""
@@ -547,13 +548,14 @@ class RestoreOperation:
             )
         return RestoreSubject(users, volumes=sorted(names), former_names=names)
 
-    def _why_not_found(self) -> str:
+    def _why_not_found(self) -> Line:
         request = self.request
         time = f" up to {request.selection.at}" if request.selection.at else ""
-        return (
+        return advise(
             f"no backup{time} has a {request.kind or 'service or stack'} {request.name}; other "
             f"things are written KIND/NAME, such as volume/{request.name}. To see the volumes, "
-            f"run:" + own_line(shell_command("nodeagent", "restore", request.directory))
+            f"run:",
+            shell_command("nodeagent", "restore", request.directory),
         )
 
     def _why_nothing_to_restore(self) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest, VolumePlanner
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.shared.backups import backup_volumes
@@ -36,12 +37,12 @@ def checked(planner: VolumePlanner, restores: Sequence[VolumeRestore]) -> list[V
                 commands = [_restore_with_lost(request, restore, volume, left).whole_command]
             else:
                 continue
-            lines = [
+            lines: list[Line] = [
                 f"nothing was changed, because {volume} would be on {node}, and {restore.names[0]} "
                 f"on {restore.node}, although one service needs both. Run instead:",
-                *(f"  {shell_command(*command)}" for command in commands),
+                *(Fix(shell_command(*command)) for command in commands),
             ]
-            raise RefusedError("\n".join(lines))
+            raise RefusedError(lines)
         result.append(replace(restore, abandons=tuple(left)))
     return result
 

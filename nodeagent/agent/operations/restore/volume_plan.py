@@ -13,6 +13,7 @@ from functools import cached_property
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.transfer.restore_coordinator import allowed_nodes
 from nodeagent.agent.features.volumes.transfer.restore_events import save_result, why_not_returned
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -390,9 +391,9 @@ class VolumePlanner:
         live = self.records.nodes
         names = [name for name in suitable if name in live] or sorted(live)
         command = [*replace(self.request, node="").command, *self.request.selection.words]
-        lines = [f"{node} is not a live node that backs up volumes. Choose another:"]
-        lines += [f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]]
-        return RefusedError("\n".join(lines))
+        lines: list[Line] = [f"{node} is not a live node that backs up volumes. Choose another:"]
+        lines += [Fix(f"{' '.join(command)} --node {name}") for name in names[: choice.MAX_OPTIONS]]
+        return RefusedError(lines)
 
     def _services_of(self, restore: VolumeRestore) -> list[SwarmService]:
         return [self.services[name] for name in restore.services]
@@ -585,20 +586,25 @@ def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
     )
     work = "move" if restore.is_move else "restore"
     names = " and ".join(restore.names)
-    lines = [f"another {work} of {names} has not finished. To continue it:", f"  {command}"]
-    return RefusedError("\n".join([*lines, *restore_advice.how_to_cancel(restore, directory)]))
+    lines: list[Line] = [
+        f"another {work} of {names} has not finished. To continue it:",
+        Fix(command),
+    ]
+    return RefusedError([*lines, *restore_advice.how_to_cancel(restore, directory)])
 
 
 def too_large_error(request: RestoreRequest, restores: Sequence[VolumeRestore]) -> RefusedError:
     """Return the refusal of a plan that one transaction cannot record, with its parts."""
-    lines = ["nothing was changed, because that is too much to restore at once. Run instead:"]
+    lines: list[Line] = [
+        "nothing was changed, because that is too much to restore at once. Run instead:"
+    ]
     for restore in restores:
         part = request.part_for(restore)
         if sum(not set(each.names).isdisjoint(restore.names) for each in restores) > 1:
             selection = replace(request.selection, sources=(_node_of(restore.repository),))
             part = replace(part, selection=selection)
-        lines.append(f"  {shell_command(*part.whole_command)}")
-    return RefusedError("\n".join(dict.fromkeys(lines)))
+        lines.append(Fix(shell_command(*part.whole_command)))
+    return RefusedError([*dict.fromkeys(lines)])
 
 
 def _are_single(services: Sequence[SwarmService]) -> bool:

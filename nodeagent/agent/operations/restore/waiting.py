@@ -6,7 +6,7 @@ the error ends with the commands that complete the restore.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.cluster_backups import replacements
@@ -16,8 +16,9 @@ from nodeagent.agent.features.volumes.transfer.restore_coordinator import UNBLOC
 from nodeagent.agent.features.volumes.transfer.restore_events import why_not_returned
 from nodeagent.agent.operations.restore.volume_plan import RestoreRequest
 from nodeagent.agent.steps import swarm_mode
+from nodeagent.core.advice import Fix, Line, Say, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import Exit, HostError, RefusedError, own_line
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
@@ -36,7 +37,6 @@ PROGRESS_INTERVAL_S = 30.0
 RETRY_TIMEOUT_S = 45.0  # for a node to receive new credentials and test them
 START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
 CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
-Say = Callable[[str], None]
 _ACTIVITIES = {
     "waiting": "choosing backups for",
     "saving": "backing up",
@@ -56,7 +56,7 @@ class ServicesNotUp(RefusedError):
     def __init__(self, left: Sequence[ServiceState], directory: str) -> None:
         self.reasons = list(map(str, left))
         heading = "the volumes are in place, but these services are not up:"
-        super().__init__("\n".join([heading, *_describe_not_up(left, directory)]))
+        super().__init__([heading, *_describe_not_up(left, directory)])
 
 
 def until_finished(
@@ -89,8 +89,11 @@ def _check_progress(restore: VolumeRestore, records: ClusterRecords) -> None:
             "nodeagent", "restore", restore.command[2], restore_advice.subject_of(restore)
         )
         raise RestoreFailed(
-            f"{node} keeps trying to put {' and '.join(restore.names)} back, but nodeagent "
-            f"{cause}. If you cannot fix that, restore the last backup:\n  {command}"
+            [
+                f"{node} keeps trying to put {' and '.join(restore.names)} back, but nodeagent "
+                f"{cause}. If you cannot fix that, restore the last backup:",
+                Fix(command),
+            ]
         )
 
 
@@ -100,10 +103,10 @@ def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -
         selection = request.selection
         if first.is_damaged:
             selection = replace(selection, at=restore_advice.time_before(first))
-        lines = [f"{_describe(each)}: {each.error}" for each in failed]
+        lines: list[Line] = [f"{_describe(each)}: {each.error}" for each in failed]
         lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
-        lines.append(f"  {shell_command(*request.command, *selection.words)}")
-        raise RestoreFailed("\n".join(lines))
+        lines.append(Fix(shell_command(*request.command, *selection.words)))
+        raise RestoreFailed(lines)
 
 
 def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: Say) -> None:
@@ -141,7 +144,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
     restores = [each for each in records.restores if each.at >= records.restored_at]
     _say_results(restores, say)
     if unfinished := [each for each in restores if each.is_unfinished]:
-        raise RefusedError("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
+        raise RefusedError([*_describe_unfinished(unfinished, records, swarm, directory)])
     if restored.stopped:
         names = ", ".join(sorted(restored.stopped))
         say(one_line(f"Not running at the time of the backup: {names}"))
@@ -149,7 +152,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
     for_others = [replace(r, services=tuple(sorted({*r.services} - lost.keys()))) for r in restores]
     until_up(host, for_others, swarm.by_name.keys() - {*restored.stopped, *lost}, directory, say)
     if lost:
-        raise RefusedError("\n".join(_describe_lost(lost, directory)))
+        raise RefusedError([*_describe_lost(lost, directory)])
 
 
 def _lost_bind_mounts(
@@ -167,11 +170,11 @@ def _lost_bind_mounts(
     return lost
 
 
-def _describe_lost(lost: Mapping[str, Sequence[str]], directory: str) -> Iterator[str]:
+def _describe_lost(lost: Mapping[str, Sequence[str]], directory: str) -> Iterator[Line]:
     for service, paths in sorted(lost.items()):
         yield one_line(f"{service} waits, because there is no backup of {' and '.join(paths)}.")
         yield "Create that path on its new node, with any files that you have, and then run:"
-        yield f"  {shell_command('nodeagent', 'restore', directory, service, '--empty')}"
+        yield Fix(shell_command("nodeagent", "restore", directory, service, "--empty"))
 
 
 def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
@@ -188,7 +191,7 @@ def _describe(restore: VolumeRestore) -> str:
 
 def _describe_unfinished(
     restores: Sequence[VolumeRestore], records: ClusterRecords, swarm: SwarmListing, directory: str
-) -> Iterator[str]:
+) -> Iterator[Line]:
     for restore in restores:
         former = restore.repository.rpartition("-")[0]
         cause = "it does not report" if restore.node else f"no machine takes the place of {former}"
@@ -198,7 +201,7 @@ def _describe_unfinished(
         else:
             yield "It is tried again each minute. To try it now, and to see the result:"
         fix = restore_advice.fix(restore, swarm.services, swarm.nodes, records.restores, directory)
-        yield f"  {fix}"
+        yield Fix(fix)
     services = sorted({name for restore in restores for name in restore.services})
     yield f"Until then, {', '.join(services)} will not start on an empty volume."
 
@@ -210,9 +213,7 @@ def until_released(host: Host, names: Collection[str]) -> None:
         held = [each.name for each in services if each.name in names and holds.is_held(each)]
         if not held:
             return
-    raise HostError(
-        "release", held[0], "no server has done it", "see" + own_line("nodeagent status")
-    )
+    raise HostError("release", held[0], "no server has done it", advise("see", "nodeagent status"))
 
 
 def until_up(
@@ -285,10 +286,10 @@ def say_if_stacks_are_down(host: Host, names: Collection[str], directory: str, s
             say(line)
 
 
-def _describe_not_up(left: Sequence[ServiceState], directory: str) -> list[str]:
+def _describe_not_up(left: Sequence[ServiceState], directory: str) -> list[Line]:
     commands = [shell_command("nodeagent", "diagnose", directory, each.name) for each in left]
-    lines = [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
-    return [*lines, *(f"  {command}" for command in commands)]
+    lines: list[Line] = [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
+    return [*lines, *(Fix(command) for command in commands)]
 
 
 def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmListing) -> None:
@@ -304,10 +305,10 @@ def _check_placement(restores: Sequence[VolumeRestore], swarm: SwarmListing) -> 
             admitting = pins.commands_to_admit(service, node) if node else []
             if admitting and (service.is_global or service.replicas):
                 problems.append(f"{service.name} cannot run on {restore.node}, which has its data")
-                commands += [f"  {command}" for command in admitting]
+                commands += [Fix(command) for command in admitting]
     if problems:
         heading = f"the data is restored, but {'; '.join(problems)}. Run this on a server:"
-        raise RefusedError("\n".join([heading, *dict.fromkeys(commands)]))
+        raise RefusedError([heading, *dict.fromkeys(commands)])
 
 
 def _report_progress(

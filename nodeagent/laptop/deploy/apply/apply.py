@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
+from nodeagent.core.advice import Say
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.redaction import redact
@@ -42,7 +43,7 @@ class Applier:
     changes: LockedChanges
     directory: ClusterDirectory
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
     timeout_s: float  # applies separately to tasks that stop, and to each group of services
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
     retirement: Retirement

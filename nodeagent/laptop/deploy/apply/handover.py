@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from nodeagent.core.advice import Fix, Say
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
@@ -40,7 +41,7 @@ class Handover:
     changes: LockedChanges
     directory: ClusterDirectory
     clock: Clock
-    say: Callable[[str], None]
+    say: Say
     timeout_s: float  # for tasks to stop
     has_made_room: bool = False
 
@@ -149,7 +150,7 @@ def wait_until_stopped(
     read: ReadSwarm,
     directory: ClusterDirectory,
     clock: Clock,
-    say: Callable[[str], None],
+    say: Say,
     timeout_s: float,
 ) -> None:
     """Return when `find` finds no task any more; raises TimedOut."""
@@ -167,4 +168,4 @@ def wait_until_stopped(
         "nodeagent", "ssh", directory.path, node, "--", "docker", "stop", tasks[0].container_id[:12]
     )
     title = f"a container on {node} has not stopped after {timeout_s:g} s"
-    raise TimedOut(f"{one_line(title)}. Stop it, and run this again:\n  {stop}")
+    raise TimedOut([f"{one_line(title)}. Stop it, and run this again:", Fix(stop)])

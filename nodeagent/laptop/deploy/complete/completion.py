@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.redaction import redact
 from nodeagent.laptop.deploy.complete import images
@@ -71,7 +72,7 @@ def _needs_manager(wanted: ServiceSpec, swarm: SwarmListing) -> bool:
 
 
 def _refuse_withdrawn(
-    stack: StackSpecs, chosen: Mapping[str, Image], swarm: SwarmListing, advice: Sequence[str]
+    stack: StackSpecs, chosen: Mapping[str, Image], swarm: SwarmListing, advice: Sequence[Line]
 ) -> Iterator[Refusal]:
     """A service with data is placed on a node that has the image. Others may start anywhere."""
     for wanted in (each for each in stack.services if chosen[each.name].is_withdrawn):
@@ -99,13 +100,15 @@ def _refuse_images(stack: StackSpecs, chosen: Mapping[str, Image]) -> Iterator[R
             continue
         reported.add(name)
         registry, words = registry_of(name), redact(image.obstacle[:500]).rstrip(".\n")
-        advice = ["Deploy again when that is fixed, or load the image on the listed nodes."]
+        advice: list[Line] = [
+            "Deploy again when that is fixed, or load the image on the listed nodes."
+        ]
         if image.full_disks:
             message, advice = describe_full_disk(name, *min(image.full_disks.items())), [FREE_SPACE]
         elif image.answer and image.answer.is_refused:
             message = f"{registry} refuses the image {name}: {words}"
             advice = ["Check its name and its tag. If it is private, log in again:"]
-            advice.append(f"  {shell_command('docker', 'login', registry)}")
+            advice.append(Fix(shell_command("docker", "login", registry)))
         elif image.answer and image.answer.found is None:
             message = f"no node has the image {name}, and {registry} does not answer: {words}"
         else:

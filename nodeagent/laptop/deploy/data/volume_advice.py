@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core import paths
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.complete.anonymous_volumes import how_to_keep
@@ -36,11 +37,11 @@ SWITCH_OPTION = "--switch-data"
 
 @frozen_dataclass
 class VolumeRefusal:
-    """Why a service cannot be deployed. A line of `advice` that is indented is a command."""
+    """Why a service cannot be deployed."""
 
     service: SwarmService
     message: str
-    advice: Sequence[str] = ()
+    advice: Sequence[Line] = ()
 
 
 @frozen_dataclass
@@ -69,7 +70,9 @@ class VolumeAdvice:
         unmet = [each.text for each in pins.unmet_constraints(service, homes[0])]
         if unmet == [MANAGER_CONSTRAINT] and mounts_engine_socket(service):
             reason = "but it mounts Docker's socket, and only a manager can list the services"
-            advice = ["If a worker's socket will do, write the constraint `node.role == worker`."]
+            advice: list[Line] = [
+                "If a worker's socket will do, write the constraint `node.role == worker`."
+            ]
         elif unmet:
             reason = f"which the constraint {' and '.join(unmet)} excludes"
             advice = ["Remove that constraint, because deploy pins the service."]
@@ -80,12 +83,12 @@ class VolumeAdvice:
             subject = volume.users[0].name if volume.users else f"volume/{volume.name}"
             advice.append(f"{'Or move' if advice else 'Move'} the data first:")
             move = shell_command("nodeagent", "move", self.directory.path, subject, targets[0].name)
-            advice.append(f"  {move}")
+            advice.append(Fix(move))
         return VolumeRefusal(service, f"{_subject(volume)} is on {homes[0].name}, {reason}", advice)
 
     def ambiguous(self, service: SwarmService, volume: VolumeFacts) -> VolumeRefusal:
         names = " and ".join(sorted(node.name for node in volume.homes))
-        advice = []
+        advice: list[Line] = []
         for node in volume.homes[: pins.MAX_CHOICES]:
             advice += [f"If it is on {node.name}:", self._label_command([volume.name], node)]
         if volume.name.startswith("/"):
@@ -103,7 +106,7 @@ class VolumeAdvice:
         others: Sequence[SwarmNode],
     ) -> VolumeRefusal:
         message = f"{silent.name} does not answer, and may have the files of {volume.name}"
-        advice = [f"Start {silent.name}, and deploy again."]
+        advice: list[Line] = [f"Start {silent.name}, and deploy again."]
         if others:
             advice.append(f"Or, to start without any files on {others[0].name}:")
             advice.append(self._label_command([volume.name], others[0]))
@@ -115,7 +118,7 @@ class VolumeAdvice:
         """`own_nodes` are those that each member's constraints allow, if the source has data."""
         names = " and ".join(each.name for each in members)
         message = f"no ready, active node meets the constraints of {names}"
-        advice = []
+        advice: list[Line] = []
         if len(own_nodes) > 1 and all(len(nodes) == 1 for nodes in own_nodes):
             advice.append("If each of these services is meant to have its own copy:")
             commands = [self._label_command([source], nodes[0]) for nodes in own_nodes]
@@ -131,7 +134,7 @@ class VolumeAdvice:
     ) -> VolumeRefusal:
         limit, names = tasks_per_node(service), " and ".join(node.name for node in homes)
         missing = -(-service.replicas // limit) - len(homes)
-        advice = [f"Write `replicas: {limit * len(homes)}`."]
+        advice: list[Line] = [f"Write `replicas: {limit * len(homes)}`."]
         if len(others) >= missing:
             advice.append("Or give the other replicas their own copies, which start empty:")
             for node in (*homes, *others[:missing]):
@@ -153,7 +156,7 @@ class VolumeAdvice:
         if len(nodes) < len(self.locations.swarm.nodes):
             message = f"it has to run on {_any_of(nodes)}, but does not find {path} there"
         if is_cleared_at_boot(path):
-            advice = [
+            advice: list[Line] = [
                 "A Swarm does not create that directory, and each reboot would remove it. Mount a "
                 "named volume in its place, in every service that uses it."
             ]
@@ -207,9 +210,9 @@ class VolumeAdvice:
         keys = dict.fromkeys(_key(each.service) for each in found)
         command = [*self.command, *(word for key in keys for word in (SWITCH_OPTION, key))]
         for switch in found:
-            advice = [self._how_to_keep(switch)]
+            advice: list[Line] = [self._how_to_keep(switch)]
             if switch is found[-1]:
-                advice += ["Or, to start without that data:", f"  {shell_command(*command)}"]
+                advice += ["Or, to start without that data:", Fix(shell_command(*command))]
             yield VolumeRefusal(switch.service, f"it would {_describe_switch(switch)}", advice)
 
     def allowed_switch(self, switch: Switch) -> str:
@@ -245,7 +248,7 @@ class VolumeAdvice:
         if found.can_switch:
             command = shell_command(*self.command, SWITCH_OPTION, _key(found.service))
             sentence = "To start on that data, and delete what its running task has written:"
-            advice = [sentence, f"  {command}", *advice]
+            advice = [sentence, Fix(command), *advice]
         else:
             data = found.entries[0]
             edit = how_to_keep(found.path, carry_advice.saved_name(data, data.anonymous[0]))
@@ -254,7 +257,7 @@ class VolumeAdvice:
 
     def lost_by_removal(
         self, service: SwarmService, path: str, stopped: Sequence[LocalData]
-    ) -> list[str]:
+    ) -> list[Line]:
         """Return the reason and the advice, for a command that would remove a service."""
         if stopped:
             return [describe_stopped(stopped), *_how_to_save(stopped)]
@@ -265,7 +268,7 @@ class VolumeAdvice:
             f"Docker would delete the data of {service.name} in its anonymous volume at {path}",
             "To keep it in a named volume, first deploy the stack with that service once more.",
             "Or, to delete it:",
-            f"  {command}",
+            Fix(command),
         ]
 
     # -- Lost data and unfinished work
@@ -276,39 +279,40 @@ class VolumeAdvice:
         fix = restore_advice.fix(
             restore, swarm.services, swarm.nodes, self.locations.restores, path
         )
-        advice = ["To finish it:", f"  {fix}"]
+        advice: list[Line] = ["To finish it:", Fix(fix)]
         if restore.state == "waiting" and restore.services:
             empty = shell_command("nodeagent", "restore", path, restore.services[0], "--empty")
-            advice += ["Or, to continue without that data:", f"  {empty}"]
+            advice += ["Or, to continue without that data:", Fix(empty)]
         elif restore.command:
-            advice = ["To follow it:", f"  {shell_command(*restore.command)}"]
+            advice = ["To follow it:", Fix(shell_command(*restore.command))]
             advice += restore_advice.how_to_cancel(restore, path)
         return VolumeRefusal(service, f"{work} has not finished", advice)
 
     def held(self, service: SwarmService) -> VolumeRefusal:
         restore = shell_command("nodeagent", "restore", self._path, service.name)
-        advice = ["To restore them:", f"  {restore}"]
-        advice += ["Or, to continue without that data:", f"  {restore} --empty"]
+        advice: list[Line] = ["To restore them:", Fix(restore)]
+        advice += ["Or, to continue without that data:", Fix(f"{restore} --empty")]
         return VolumeRefusal(service, "the restore of its volumes has not finished", advice)
 
     def deleted(self, service: SwarmService, volumes: Sequence[VolumeFacts]) -> VolumeRefusal:
         users = volumes[0].users
         subject = users[0].name if users else f"volume/{volumes[0].name}"
         problem = problems.describe_deleted(self.locations, volumes, subject, self._path)
-        advice = ["It has no backup."]
+        advice: list[Line] = ["It has no backup."]
         if problem.fix:
-            advice = ["To restore its last backup:", f"  {problem.fix[0].command}"]
+            advice = ["To restore its last backup:", Fix(problem.fix[0].command)]
         empty = shell_command("nodeagent", "restore", self._path, subject, "--empty")
-        advice += ["To continue without that data:", f"  {empty}"]
+        advice += ["To continue without that data:", Fix(empty)]
         return VolumeRefusal(service, f"its data is lost: {problem.message}", advice)
 
     def deleted_directory(
         self, service: SwarmService, volume: VolumeFacts, path: str
     ) -> VolumeRefusal:
-        node, advice = volume.homes[0], ["If it is on a disk that is not mounted, mount that disk."]
+        node = volume.homes[0]
+        advice: list[Line] = ["If it is on a disk that is not mounted, mount that disk."]
         if volume.location and self.locations.has_backup(volume.name, volume.location):
             restore = shell_command("nodeagent", "restore", self._path, volume.users[0].name)
-            advice += ["To restore its last backup:", f"  {restore}"]
+            advice += ["To restore its last backup:", Fix(restore)]
         advice += ["To continue without that data:", self._mkdir(node, path)]
         return VolumeRefusal(service, f"its data is lost: {node.name} no longer has {path}", advice)
 
@@ -317,12 +321,12 @@ class VolumeAdvice:
     ) -> VolumeRefusal:
         """A disk without sources is known only from fstab."""
         ssh = shell_command("nodeagent", "ssh", self.directory.path, node.name, "--")
-        advice = ["Mount that disk, and deploy again."]
+        advice: list[Line] = ["Mount that disk, and deploy again."]
         if mount := problems.mount_command(disk):
-            advice = ["Attach that disk, mount it, and deploy again:", f"  {ssh} {mount}"]
+            advice = ["Attach that disk, mount it, and deploy again:", Fix(f"{ssh} {mount}")]
         if disk.sources:
             advice.append("If it is lost or was replaced:")
-            advice.append(f"  {ssh} {shell_command('rm', str(disk.file))}")
+            advice.append(Fix(f"{ssh} {shell_command('rm', str(disk.file))}"))
         else:
             advice.append(f"If it is no longer needed, remove it from {paths.FSTAB} there.")
         return VolumeRefusal(
@@ -331,7 +335,7 @@ class VolumeAdvice:
 
     def stray_copy(self, service: SwarmService, message: str) -> VolumeRefusal:
         diagnose = shell_command("nodeagent", "diagnose", self.directory.path, service.name)
-        advice = ["To see how to choose the copy to keep:", f"  {diagnose}"]
+        advice: list[Line] = ["To see how to choose the copy to keep:", Fix(diagnose)]
         return VolumeRefusal(service, message, advice)
 
     # -- Writers
@@ -343,7 +347,7 @@ class VolumeAdvice:
         advice = list(self._how_to_stop(conflict, volume))
         if is_left_over:
             advice = ["That service is no longer in the file. To remove it first:"]
-            advice.append(f"  {shell_command(*self.command, '--prune')}")
+            advice.append(Fix(shell_command(*self.command, "--prune")))
         advice.append(
             f"If both can safely write to it, give the service the label {CONCURRENT_LABEL}=true."
         )
@@ -355,36 +359,36 @@ class VolumeAdvice:
         advice = [f"Start {node}, or remove it if it is destroyed, and deploy again."]
         return VolumeRefusal(writer.service, message, advice)
 
-    def _how_to_stop(self, conflict: Conflict, volume: str) -> Iterator[str]:
+    def _how_to_stop(self, conflict: Conflict, volume: str) -> Iterator[Line]:
         other, ssh = conflict.other, shell_command("nodeagent", "ssh", self.directory.path)
         what = "another path" if volume.startswith("/") else "a volume with another name"
         yield f"If this stack is meant to have its own data, give it {what}."
         if isinstance(other, ContainerWriter):
             ssh = shell_command("nodeagent", "ssh", self.directory.path, other.node.name)
         yield f"If it is meant to take over that data, first stop {other}:"
-        yield from (f"  {ssh} -- {command}" for command in problems.stop_commands(other))
+        yield from (Fix(f"{ssh} -- {command}") for command in problems.stop_commands(other))
 
     # -- Commands
 
-    def _label_command(self, volumes: Sequence[str], node: SwarmNode) -> str:
+    def _label_command(self, volumes: Sequence[str], node: SwarmNode) -> Fix:
         command = problems.label_command("add", volumes, node)
-        return f"  {shell_command('nodeagent', 'ssh', self.directory.path)} -- {command}"
+        return Fix(f"{shell_command('nodeagent', 'ssh', self.directory.path)} -- {command}")
 
-    def _mkdir(self, node: SwarmNode, path: str) -> str:
+    def _mkdir(self, node: SwarmNode, path: str) -> Fix:
         command = shell_command(
             "nodeagent", "ssh", self.directory.path, node.name, "--", "mkdir", "-p", path
         )
-        return f"  {command}"
+        return Fix(command)
 
     @property
     def _path(self) -> str:
         return str(self.directory.path)
 
 
-def _how_to_save(stopped: Sequence[LocalData]) -> list[str]:
+def _how_to_save(stopped: Sequence[LocalData]) -> list[Line]:
     return [
         "To keep that data in a named volume, run these in order, and try again:",
-        *(f"  {each}" for each in carry_advice.save_commands(stopped)),
+        *carry_advice.save_commands(stopped),
         *carry_advice.delete_advice(stopped),
     ]
 

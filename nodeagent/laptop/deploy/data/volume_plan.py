@@ -331,7 +331,7 @@ class StackVolumePlanner:
         removed, nodes = self.left_over if self.is_pruning else [], self.locations.swarm.nodes
         for service, path, stopped in lost_by_removal(removed, nodes, self.listings):
             message, *advice = self.advice.lost_by_removal(service, path, stopped)
-            yield VolumeRefusal(service, message, advice)
+            yield VolumeRefusal(service, str(message), advice)
 
     def _refuse_stray_copies(self) -> Iterator[VolumeRefusal]:
         """Pinning a service to the live copy would abandon what it has written to another one."""

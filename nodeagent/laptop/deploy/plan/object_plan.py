@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy import on_node
@@ -78,14 +79,14 @@ def used_files(services: Sequence[SwarmService]) -> set[FileId]:
     return {(file.kind, file.name) for each in templates for file in (*each.configs, *each.secrets)}
 
 
-def _refusal(subject: FileSpec | NetworkSpec, message: str, *advice: str) -> Refusal:
+def _refusal(subject: FileSpec | NetworkSpec, message: str, *advice: Line) -> Refusal:
     kind = subject.kind if isinstance(subject, FileSpec) else "network"
     return Refusal(subject.place.problem(f"{kind} {subject.key}", message), advice)
 
 
 def _missing(subject: FileSpec | NetworkSpec, kind: str, command: str) -> Refusal:
     message = f"it is external, but the Swarm has no {kind} {subject.name}"
-    return _refusal(subject, message, "To create it:", f"  {command}")
+    return _refusal(subject, message, "To create it:", Fix(command))
 
 
 # -- Networks

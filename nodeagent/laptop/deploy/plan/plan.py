@@ -5,6 +5,7 @@ from __future__ import annotations
 import graphlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -139,10 +140,10 @@ def _refuse_modes(
     command = shell_command(
         "nodeagent", "ssh", planner.directory.path, "--", "docker", "service", "rm", *problems
     )
-    advice = [
+    advice: list[Line] = [
         f"To remove {subject}, which keeps the volumes, and to deploy again:",
-        f"  {command}",
-        f"  {shell_command(*planner.command)}",
+        Fix(command),
+        Fix(shell_command(*planner.command)),
     ]
     if any(each.volume.service in problems for each in volumes.carries):
         advice = ["First deploy it with its present mode, which keeps its anonymous volumes."]
@@ -199,10 +200,10 @@ def _port_holders(change: ServiceChange, publishers: Publishers) -> list[tuple[S
 def _refuse_port(
     change: ServiceChange, other: SwarmService, port: str, planner: StackVolumePlanner
 ) -> Refusal:
-    advice = ["Choose another port, or remove that port from the other service first."]
+    advice: list[Line] = ["Choose another port, or remove that port from the other service first."]
     if other in planner.left_over:
         advice = ["That service is no longer in the file. To remove it first:"]
-        advice.append(f"  {shell_command(*planner.command, '--prune')}")
+        advice.append(Fix(shell_command(*planner.command, "--prune")))
     return Refusal(change.wanted.problem(f"{other.name} publishes the port {port}"), advice)
 
 

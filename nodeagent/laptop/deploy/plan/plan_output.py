@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 
-from nodeagent.core.control_characters import one_line, shell_command
+from nodeagent.core.advice import Fix, Line, printable
+from nodeagent.core.control_characters import shell_command
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import ServiceChange
@@ -13,8 +14,8 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import short_image
 
 
-def plan_lines(plan: Plan) -> list[str]:
-    lines = [*_notes(plan), *_describe_objects(plan)]
+def plan_lines(plan: Plan) -> list[Line]:
+    lines: list[Line] = [*_notes(plan), *_describe_objects(plan)]
     for service in plan.volumes.stopped:
         lines.append(f"{service.name}: stop first, so that its volume never has two writers")
     for service in plan.volumes.removed:
@@ -23,11 +24,11 @@ def plan_lines(plan: Plan) -> list[str]:
         lines.append(f"{change.name}: {_summary(change)}")
         lines += [f"  {detail}" for detail in _details(change, plan)]
     if any(_newer_digest(change, plan) for change in plan.services):
-        lines += ["To deploy the newer images:", f"  {shell_command(*plan.command, '--pull')}"]
-    return list(map(one_line, lines))
+        lines += ["To deploy the newer images:", Fix(shell_command(*plan.command, "--pull"))]
+    return list(map(printable, lines))
 
 
-def decisions(plan: Plan) -> list[str]:
+def decisions(plan: Plan) -> list[Line]:
     """Return the lines that a user confirms, without what depends on the tasks of the moment.
 
     The tasks of a failing release come and go, which must not prevent its rollback.

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import get_args
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.quantities import format_time
@@ -50,8 +51,11 @@ def choose_release(history: History, number: int | None, directory: ClusterDirec
     if number is None:
         if history.previous is None:
             raise RefusedError(
-                f"stack {history.stack} has no earlier release that was up. To list its "
-                f"releases:\n  {listing}"
+                [
+                    f"stack {history.stack} has no earlier release that was up. To list its "
+                    f"releases:",
+                    Fix(listing),
+                ]
             )
         return history.previous
     if number not in by_number:
@@ -127,9 +131,9 @@ def refuse_empty_volumes(
     used = {name for each in release.content.swarm_services for name in named_volumes(each)}
     for volume in sorted(used.intersection(plan.volumes.new_volumes)):
         user = next(each for each in plan.stack.services if volume in named_volumes(each.service))
-        advice = [
+        advice: list[Line] = [
             "To restore its last backup first:",
-            f"  {shell_command('nodeagent', 'restore', directory.path, f'volume/{volume}')}",
+            Fix(shell_command("nodeagent", "restore", directory.path, f"volume/{volume}")),
             "To start without that data, deploy the file of that release instead.",
         ]
         yield Refusal(user.problem(f"its volume {volume} no longer exists"), advice)

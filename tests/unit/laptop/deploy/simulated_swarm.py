@@ -35,6 +35,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.volume_records import LocalVolumes, LocationHistory
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.mounts import classify_source, real_mounts
+from tests.unit.expect import Said
 from tests.unit.fakes import FakeClock
 from tests.unit.histories.operators import Directory, only_about
 from tests.unit.histories.swarm import StoredReleases
@@ -75,7 +76,7 @@ class SimulatedSwarm:
         self.retired: list[str] = []  # by the last deployment; not among its `changes`
         self.has_lock = True
         self.logins: dict[str, str] = {}  # by the service
-        self.said: list[str] = []
+        self.said = Said()
         self.releases = StoredReleases()
 
     def deployment(self, text, *, name="shop", prune=False, overrides=(), **more) -> Deployment:

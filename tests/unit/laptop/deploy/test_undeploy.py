@@ -19,6 +19,7 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.swarm.services import STACK_LABEL
 from nodeagent.shared.backups import backed_up_services
 from nodeagent.shared.records.kv_keys import keys_of
+from tests.unit.expect import Said
 from tests.unit.histories.operators import Directory
 from tests.unit.laptop.deploy.simulated_swarm import NODE, SimulatedSwarm
 
@@ -99,7 +100,7 @@ class Cluster(SimulatedSwarm):
 
     def undeploy(self, *, with_volumes=True, directory=WithStorage):
         this: Any = self
-        self.changes, self.said = [], []
+        self.changes, self.said = [], Said()
         own = (directory(Path("demo"), Mock()), self.clock, self.said.append)
         Undeployment("shop", with_volumes, this, *own).run(self.listing, self.said.append)
         return [change for [change] in self.changes]

@@ -19,7 +19,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.swarm_mode import data_root
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import shell_command
-from nodeagent.core.errors import CommandFailed, HostError, RefusedError, own_line
+from nodeagent.core.errors import CommandFailed, HostError, RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S, MIB
 from nodeagent.core.redaction import shorten
 from nodeagent.machine.backup.tools import LocalBackupTools
@@ -73,7 +73,8 @@ def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = N
     if not spec.backups.volumes.repository:
         raise RefusedError(
             "there is no storage to restore from: the spec has no backups.volumes.repository. "
-            "This lists the backups that the nodes keep:" + own_line("nodeagent backup")
+            "This lists the backups that the nodes keep:",
+            "nodeagent backup",
         )
     files = credentials.files if credentials else ClusterRecords.read(spec, host).credentials
     return _storage_for(spec, host, keys, files)

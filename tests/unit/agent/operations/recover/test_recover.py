@@ -35,6 +35,7 @@ from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.shared.records.recovery_records import WHICH_SERVER_TO_RECOVER
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
+from tests.unit.expect import Said
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make_spec
 
 COPIES = Path("/var/lib/nodeagent/cold/now")
@@ -86,14 +87,14 @@ def run(
     machine: Machine, request: RecoveryRequest, apply: Callable[[Change, Host], None] = apply_change
 ) -> list[str]:
     """Recover, as with `--yes`; return what is printed."""
-    lines: list[str] = []
+    lines = Said()
     recover(machine.spec, machine.host, request, lines.append, apply)
     return lines
 
 
 def shown(machine: Machine, request: RecoveryRequest) -> list[str]:
     """Ask what would be done, as without `--yes`; return what is printed."""
-    lines: list[str] = []
+    lines = Said()
     show_plan(machine.spec, machine.host, request, lines.append)
     return lines
 

@@ -47,6 +47,7 @@ from nodeagent.shared.volumes.problems import DataProblem, find_problems
 from tests.unit.agent.operations.restore.history import NAMES, service
 from tests.unit.branches import Killed
 from tests.unit.clusters.native import converge
+from tests.unit.expect import Said
 from tests.unit.fakes import World, made_once, make_spec
 
 NODES = ("server11", "worker21", "worker22")
@@ -192,7 +193,7 @@ class MovingCluster:
         self.before_round: Callable[[], None] = lambda: None
         self.confirm: Callable[[str], None] = lambda _question: None
         self.idle_nodes: list[str] = []  # whose agents do nothing
-        self.said: list[str] = []
+        self.said = Said()
         self.service = service("db", *NAMES)
         self.others: dict[str, SwarmService] = {}  # further services, which get no tasks
         self.task_node = ""

@@ -30,6 +30,7 @@ from nodeagent.shared.volumes.locations import Locations
 from nodeagent.shared.volumes.mounts import NOTHING_SHARED
 from tests.unit.agent.operations.restore import history, restored_cluster
 from tests.unit.agent.operations.restore.history import KEYS
+from tests.unit.expect import Said
 
 
 @pytest.mark.parametrize(
@@ -41,7 +42,7 @@ def test_a_restore_says_if_the_rest_of_its_stack_is_not_up(stack, lifetimes_s, i
     for service, name in zip(services, ("shop", stack), strict=True):
         service.data["Spec"]["Labels"] = {STACK_LABEL: name}
     _, host = restored_cluster.RestoredCluster(services, lifetimes_s).start()
-    said: list[str] = []
+    said = Said()
     waiting.say_if_stacks_are_down(host, ["db"], "demo", said.append)
     assert ("Warning: the rest of the stack is not up:" in said) == is_warned
     assert ("  nodeagent diagnose demo web" in said) == is_warned

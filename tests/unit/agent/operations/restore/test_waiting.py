@@ -9,6 +9,7 @@ import pytest
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import Exit, NodeagentError
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database, service
+from tests.unit.expect import Said
 
 GONE = "node.hostname==gone"
 ZERO = {"Replicated": {"Replicas": 0}}
@@ -46,7 +47,7 @@ CASES: dict[str, Any] = {
 def test_the_last_line_for_a_database_that(case: str, is_whole: bool) -> None:
     values, *endings = CASES[case]
     cluster, exit_code = RestoredCluster(**values), Exit.OK
-    said: list[str] = []
+    said = Said()
     spec, host = cluster.start()
     try:
         if is_whole:
