@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import advice, json_records, paths
 from nodeagent.machine.ssh import call_server, calls
 from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.login import RemoteResult
@@ -115,7 +115,7 @@ def server_command() -> tuple[str, ...]:
 def modules_for(name: str) -> tuple[str, ...]:
     """Return the names of all modules that a machine needs for the functions of this one."""
     found: dict[str, None] = {}
-    pending = [name, calls.__name__]
+    pending = [name, calls.__name__, advice.__name__]  # an error imports it when it is raised
     while pending:
         name = pending.pop()
         if name in sys.modules and name not in found:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import IO, Any, Generic, ParamSpec, TypeVar, cast
 
 from nodeagent.core import json_records, json_text
+from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -41,11 +42,9 @@ class OldPython(HostError):
     def __init__(self, name: str, version: tuple[int, int]) -> None:
         from nodeagent.machine.release.release_file import python_problem  # slow to load
 
-        self._problem = python_problem(version)
-        super().__init__("work on", name, f"it {self._problem}")
-
-    def __str__(self) -> str:
-        return f"{self.target} {self._problem}"
+        problem = python_problem(version)
+        super().__init__("work on", name, f"it {problem}")
+        self.advice = advise(f"{name} {problem}")
 
 
 @frozen_dataclass
