@@ -279,7 +279,8 @@ def test_a_failing_service_is_explained_without_its_password(
     }
     assert failure.words in explanation_in(facts[SERVER])
     assert failure.words in explanation_in(facts[OWN_WORKER])
-    assert "nodeagent diagnose web  # on a server" in explanation_in(facts[OTHER_WORKER])
+    look = '"nodeagent diagnose web", "risk": "read-only", "place": "a server"'
+    assert look in explanation_in(facts[OTHER_WORKER])
     assert MARK not in bundle_of(facts[OTHER_WORKER], tmp_path, "--with-logs")
     for node in (SERVER, OWN_WORKER) if failure.is_filtered else ():
         bundle = bundle_of(facts[node], tmp_path)

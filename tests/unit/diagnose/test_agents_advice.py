@@ -29,6 +29,12 @@ def finding_of(changes: dict[str, Any], check: str) -> Finding:
     return finding
 
 
+@pytest.mark.parametrize("code", ["recovery-advised", ""])
+def test_recover_is_advised_for_a_swarm_without_managers_only_if_the_agent_does(code):
+    changes = {**state("pending", "context deadline exceeded"), "status": with_(code=code)}
+    assert bool(finding_of(changes, "swarm.state").look) == bool(code)
+
+
 def test_a_new_address_comes_before_the_split_that_it_causes() -> None:
     outside_raft = {"consul.agent": alter(peers=lambda _: ["10.9.9.9:8300"])}
     assert "--rejoin" not in str(finding_of(outside_raft, "consul.split"))

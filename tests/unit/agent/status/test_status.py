@@ -21,6 +21,7 @@ from nodeagent.agent.step_states import plan_row
 from nodeagent.commands.plan import plan_json, plan_text
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
+from nodeagent.laptop.ssh.readiness import NodeStatus
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.fixes import in_words
 from nodeagent.shared.reports.node_status import read_status, status_line, status_text
@@ -138,6 +139,17 @@ def test_a_ready_node_shows_its_notices_and_the_steps_that_have_a_reason_code() 
     lines = status_text(status_after([*READY, notice, failed]), 80).splitlines()
     assert "note: a is refused; b is refused" in lines
     assert "  !!  room    could not list images" in lines
+
+
+def test_the_message_of_0_7_0_is_shown_whole_because_it_has_the_notices():
+    status = status_after([*READY, StepResult("labels", "done", "none", notice="a is refused")])
+    del status["notices"]
+    assert status_text(status, 400).startswith(f"server11: {status['sentence']}\n")
+
+
+def test_a_push_quotes_a_blocked_step_without_its_fix():
+    status = NodeStatus.parse(json.dumps(status_after(SCENARIOS["blocked"])))
+    assert status.message_without_fix == f"blocked at engine: {LONG.message}"
 
 
 @pytest.mark.parametrize("private", [": hunter2", " (hunter2)", ", after hunter2"])
