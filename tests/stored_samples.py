@@ -33,6 +33,7 @@ VERSIONS = {
     "f5d88bf2": "0.4.0",
     "33563484": "0.5.0",
     "58a5364f": "0.6.0",
+    "94270d71": "0.7.0",
 }
 FIRST = "0d1c726f"
 # The first commit with each feature.
@@ -42,6 +43,7 @@ VOLUME_BACKUPS = "ac0f0fa5"  # and the directory's serial and fingerprints
 RESTORE = "f5d88bf2"
 DEPLOY = "33563484"  # and locations and moves
 ROLLBACK = "58a5364f"  # and the identities of volumes
+BIND_MOUNTS = "94270d71"  # and retired jobs
 
 KEYS = keys_of("demo")
 PKI = LocalPki()
@@ -75,6 +77,11 @@ class Sample:
 
     def has(self, feature: str) -> bool:
         return self.commit in commits_since(feature)
+
+    @property
+    def directories(self) -> list[str]:
+        """The bind mounts of the stack `site`. Its file spells the second with extra slashes."""
+        return ["/srv/pages", "/srv/uploads"] if self.has(BIND_MOUNTS) else []
 
     def file(self, node: str, path: Path) -> Path:
         return self.path / node / path.relative_to("/")

@@ -11,7 +11,7 @@ __all__ = ["sample"]
 
 
 @since(VOLUME_BACKUPS)
-def test_the_directorys_key_is_enough_to_restore_a_volume(sample):
+def test_the_directorys_key_is_enough_to_restore_a_volume(sample, tmp_path):
     programs.need("restic", package="restic")
     restic = storage.with_credentials(str(sample.path / "storage/demo"), {})
     opened = Storage(restic, sample.secrets, sample.read_backup)
@@ -25,11 +25,14 @@ def test_the_directorys_key_is_enough_to_restore_a_volume(sample):
 
     stored = opened.read_volumes(stored, storage.repositories_named(stored))
     assert stored.problems == []
-    backups = [each for each in stored.volumes if not each.role][:2]
-    assert [(each.volume, each.node, each.consistency, each.size) for each in backups] == [
-        ("shop_data", "worker1", "consistent", len(text)) for text in ("first\n", "second\n")
+    regular = [each for each in stored.volumes if not each.role]
+    backups = [each for each in regular if each.volume == "shop_data"][:2]
+    assert [(each.node, each.consistency, each.size) for each in backups] == [
+        ("worker1", "consistent", len(text)) for text in ("first\n", "second\n")
     ]
-    first = backups[0]
-    opened.repository(first.repository).restore(first.snapshot_id, sample.path / "restored")
-    [volume] = (sample.path / "restored").iterdir()
-    assert (volume / "note").read_text() == "first\n"
+    notes = {"shop_data": "first\n", "/srv/pages": "index\n", "/srv/uploads": "photo\n"}
+    for name in ("shop_data", *sample.directories):
+        first = next(each for each in regular if each.volume == name)
+        opened.repository(first.repository).restore(first.snapshot_id, tmp_path / first.snapshot_id)
+        [volume] = (tmp_path / first.snapshot_id).iterdir()
+        assert (volume / "note").read_text() == notes[name]

@@ -39,7 +39,7 @@ def test_the_manifest_lists_the_repository_with_the_volume(sample):
     [repository] = [each for each in manifest.repositories if each.volumes]
     assert (repository.node, [each.name for each in repository.volumes]) == (
         "worker1",
-        ["shop_data"],
+        [*sample.directories, "shop_data"],
     )
     assert (sample.path / "storage/demo" / repository.name).is_dir()
 

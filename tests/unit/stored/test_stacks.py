@@ -12,8 +12,9 @@ from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.releases.releases import UP, History
 from nodeagent.laptop.deploy.target import EngineFacts
 from nodeagent.shared.records.volume_records import location_constraint
+from nodeagent.shared.service_state import job_result
 from nodeagent.shared.volumes.judge import find_live_copy
-from tests.stored_samples import DEPLOY, RESTORE, ROLLBACK, since
+from tests.stored_samples import BIND_MOUNTS, DEPLOY, RESTORE, ROLLBACK, since
 from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
 
 #: The file that the recorder has deployed last.
@@ -90,9 +91,28 @@ def test_a_finished_restore_is_not_taken_for_an_unfinished_one(sample):
 
 @since(ROLLBACK)
 def test_a_rollback_finds_the_previous_release(sample):
-    history = History.parse("shop", sample.objects["config"])
+    own = [each for each in sample.objects["config"] if each["Spec"]["Name"].startswith("shop.")]
+    history = History.parse("shop", own)
     assert [(each.number, each.result) for each in history.releases] == [(1, UP), (2, UP)]
     assert history.previous
     [service] = history.previous.content.swarm_services
     assert (service.name, service.template.container["Env"]) == ("shop_db", ["RELEASE=1"])
     assert history.files == {("secret", each["Spec"]["Name"]) for each in sample.objects["secret"]}
+
+
+@since(BIND_MOUNTS)
+def test_the_directories_are_on_their_node(sample):
+    locations, worker = sample.locations, sample.node("worker1")
+    assert locations.volumes_of(sample.swarm.by_name["site_web"]) == sample.directories
+    assert [locations.history.volumes[it].swarm_id for it in sample.directories] == [worker.id] * 2
+    assert find_live_copy(locations, "/srv/pages") == ("recorded", [worker])
+    assert locations.nodes_by_spelling("/srv/uploads") == [worker]
+
+
+@since(BIND_MOUNTS)
+def test_the_ended_jobs_keep_their_results(sample):
+    jobs = [each for each in sample.swarm.services if each.is_job and each.is_retired]
+    assert {each.name: job_result(each, ()) for each in jobs} == {
+        "site_migrate": ("succeeded", ""),
+        "site_report": ("failed", "task: non-zero exit (1)"),
+    }
