@@ -1,4 +1,4 @@
-"""Release 0.6.0 runs PostgreSQL in anonymous volumes and on a bind mount, and is upgraded.
+"""The last release runs PostgreSQL in anonymous volumes and on a bind mount, and is upgraded.
 
 Each database is a stack with rows of its own, which have to be there after every step.
 """
@@ -13,7 +13,6 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import releases
 from tests.lab.scenarios import shop, volumes
 from tests.lab.scenarios.shop import node_of
-from tests.lab.standins.laptop import Background
 
 pytestmark = pytest.mark.in_order
 
@@ -21,7 +20,7 @@ pytestmark = pytest.mark.in_order
 MOUNTS = {
     "anonymous": "database:/var/lib/postgresql",
     "bound": "/srv/pg:/var/lib/postgresql/data",
-    "killed": "/var/lib/postgresql/data",
+    "unnamed": "/var/lib/postgresql/data",
     "returned": "",
 }
 ROWS = 5000
@@ -77,25 +76,12 @@ def test_the_upgrade_restarts_no_database(owner, digests):
 
 
 def test_the_next_deployment_keeps_all_rows_on_their_node(owner, digests):
-    stacks = ("anonymous", "bound")
+    stacks = ("anonymous", "bound", "unnamed")
     before = {stack: (node_of(owner, stack), digests[stack]) for stack in stacks}
     deploy(owner, 2, *stacks)
     assert {
         stack: (node_of(owner, stack), query(owner, stack, DIGEST)) for stack in stacks
     } == before
-
-
-def test_a_deployment_that_is_killed_while_the_database_is_stopped_can_be_repeated(owner, digests):
-    node = node_of(owner, "killed")
-    old = volumes.container(node, "killed_db")
-    deployment = command(owner, "killed", 2)
-    started = Background.start(owner.laptop, "killed", deployment)
-    node.sh(f"docker wait {old}", timeout_s=240)
-    owner.laptop.must("kill -KILL -- -$(cat killed.pid)")
-    assert not node.sh("docker ps -qf name=^killed_db"), f"too late: {started.read()}"
-
-    owner.laptop.must(deployment)
-    assert query(owner, "killed", DIGEST) == digests["killed"]
 
 
 def test_a_rollback_to_a_release_of_the_earlier_program_keeps_all_rows(owner, digests):

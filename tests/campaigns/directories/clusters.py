@@ -11,8 +11,6 @@ from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import volumes
 from tests.lab.scenarios.volumes import Owner
 
-#: The last release that compared paths as text, and replaced whatever a directory contained.
-RELEASE_0_7_0 = "94270d71b0918357bc8d4cf8c8faae8a21ff01af"
 PAIR = {"server1": 11, "worker1": 21}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.campaigns.directories import clusters
 from tests.campaigns.directories.play import play
 from tests.campaigns.directories.trees import SEEDS_FOR_ALL_SHAPES, SHAPES
+from tests.lab.rig import releases
 
 #: The harm that 0.7.0 does to each shape, with exit code 0.
 FAULTS = {
@@ -15,7 +16,7 @@ FAULTS = {
 
 
 def test_the_trees_find_each_fault(lab, tmp_path):
-    with clusters.bootstrapped(lab, tmp_path, clusters.PAIR, clusters.RELEASE_0_7_0) as owner:
+    with clusters.bootstrapped(lab, tmp_path, clusters.PAIR, releases.LAST) as owner:
         plays = play(owner, range(SEEDS_FOR_ALL_SHAPES), only=FAULTS)
     print(*plays, sep="\n\n")
     for shape, kind in FAULTS.items():

@@ -1,4 +1,4 @@
-"""A cluster of 0.7.0 with bind mounts and their backups is upgraded. Each step needs the last."""
+"""The last release's bind mounts and their backups are upgraded. Each step needs the last."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SOURCES = {
 @pytest.fixture(scope="module")
 def owner(lab, tmp_path_factory):
     home = tmp_path_factory.mktemp("laptop")
-    with clusters.bootstrapped(lab, home, clusters.PAIR, clusters.RELEASE_0_7_0) as made:
+    with clusters.bootstrapped(lab, home, clusters.PAIR, releases.LAST) as made:
         yield made
 
 

@@ -1,7 +1,4 @@
-"""Release 0.6.0 leaves a failed job, a finished job and five releases, and is upgraded.
-
-It sent jobs in the Swarm's own job mode, so each new leader would run the failed job again.
-"""
+"""The last release leaves a failed job, a finished job and five releases, and is upgraded."""
 
 from __future__ import annotations
 
@@ -49,7 +46,6 @@ def owner(lab, tmp_path_factory):
             made.laptop.must(command(made, release))
         made.refused(command(made, RELEASES[-1], exit_code=7))
         assert_counts(made, RELEASES)
-        assert all("JobStatus" in counting.service(made, name) for name in NAMES)
         yield made
 
 
@@ -70,7 +66,7 @@ def test_an_election_right_after_the_upgrade_runs_neither_job(owner):
     assert_counts(owner, RELEASES)
 
 
-def test_the_converted_jobs_keep_their_results_and_logs(owner):
+def test_the_jobs_keep_their_results_and_logs(owner):
     counting.wait_retired(owner, *NAMES)
     listed = counting.ps(owner)
     assert (listed["migrate"]["state"], listed["report"]["state"]) == ("failed", "succeeded")

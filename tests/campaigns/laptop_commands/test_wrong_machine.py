@@ -177,7 +177,7 @@ def test_uninstall_keeps_the_key_whatever_the_directory_had(owner: Owner) -> Non
     owner.must(opens_backup)
 
     owner.must("cp other/demo/secrets.json demo/ && truncate --size 100 other/demo/secrets.json")
-    owner.must("rm -rf copy && cp -r demo copy && rm copy/fingerprints")  # as of the last release
+    owner.must("rm -rf copy && cp -r demo copy && rm copy/fingerprints")  # as of an early release
     owner.must(owner.refused("nodeagent uninstall copy --yes").rpartition("was recreated: ")[2])
     owner.must("nodeagent uninstall copy --plan --without-keys")
     owner.must(owner.refused(UNINSTALL).rpartition("run this again: ")[2])

@@ -242,7 +242,8 @@ def timed_bootstrap(lab: Lab, home: Path, release: Path, option: str) -> tuple[f
         for name in cluster.PAIR:
             repositories.leave_engine_to_apt(owner.rent(name))
         owner.boot_and_list()
-        repositories.choose_debians_engine(home / "demo")
+        if release == cluster.release():  # 0.7.0 lacks that setting, and always takes Debian's
+            repositories.choose_debians_engine(home / "demo")
         owner.laptop.must("nodeagent --version")  # which unpacks it
         began_s, used_s = time.monotonic(), host.processor_s(lab.slug)
         owner.laptop.must(f"{BOOTSTRAP} {option}")
@@ -252,10 +253,10 @@ def timed_bootstrap(lab: Lab, home: Path, release: Path, option: str) -> tuple[f
 def test_bootstrap_is_timed_with_closed_and_open_ports(
     lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each has to succeed, and no time is judged. 0.6.0 refuses without --open."""
+    """Each has to succeed, and no time is judged."""
     ways = {
         "closed": (cluster.release(), ""),
-        "0.6.0": (releases.of(releases.LAST), "--open"),
+        "last release": (releases.of(releases.LAST), ""),
         "open": (cluster.release(), "--open"),
     }
     clock_s: dict[str, list[float]] = {name: [] for name in ways}
@@ -265,6 +266,6 @@ def test_bootstrap_is_timed_with_closed_and_open_ports(
             clock_s[name].append(seconds)
             with capsys.disabled():
                 print(f"\n{name}: {seconds:.1f} s, and {used_s:.1f} s of the processors")
-    ratio = statistics.median(clock_s["closed"]) / statistics.median(clock_s["0.6.0"])
+    ratio = statistics.median(clock_s["closed"]) / statistics.median(clock_s["last release"])
     with capsys.disabled():
-        print(f"closed ÷ 0.6.0: {ratio:.3f}")
+        print(f"closed ÷ last release: {ratio:.3f}")

@@ -12,7 +12,6 @@ from nodeagent.core.errors import Exit
 from tests.campaigns.recover.conftest import RECOVER, Owner
 from tests.campaigns.recover.test_addresses import NETWORK
 from tests.lab.clusters import cluster
-from tests.lab.rig import releases
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups
@@ -87,17 +86,3 @@ def test_the_first_finding_brings_everything_back(owner: Owner, servers: int, mo
     owner.assert_whole()
     wait_rows(owner)
     assert owner.owners_key() == "kept"
-
-
-def test_a_swarm_that_an_earlier_release_has_set_aside_is_put_back(owner: Owner) -> None:
-    owner.use(releases.of(releases.LAST))
-    create(owner, servers=1)
-    server, ids = owner["server1"], owner.node_ids()
-    move(server)
-    backups.wait_said(server, "nodeagent recover --rejoin", "and remove it")
-    server.sh("nodeagent recover --yes --rejoin", timeout_s=300)
-    assert cluster.swarm(server)["LocalNodeState"] == "inactive"
-    owner.use(cluster.release())
-    assert "gets back the state that was saved in /var/lib/nodeagent/cold/" in owner.recover()
-    wait_rows(owner)
-    assert owner.node_ids() == ids

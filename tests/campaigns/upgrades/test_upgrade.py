@@ -61,8 +61,7 @@ def user_data(lab: Lab, release: Path, keys: Path, role: str) -> str:
     """A release's own, by which machines get that release."""
     agent = releases.source(lab, release)
     data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), agent=agent)
-    if release == cluster.release():  # the running cluster's ports are open
-        data["ports"] = {"cluster": "open"}
+    data["ports"] = {"cluster": "open"}  # the machines have no nftables
     (keys / "cluster.yaml").write_text(json.dumps(data))
     words = ("user-data", "--role", role, "--secrets", "secrets.json", "cluster.yaml")
     return ask(release, keys, *words)
@@ -130,8 +129,6 @@ def test_push_upgrades_the_last_releases_cluster_and_its_backup_is_restored(
         assert client.said["asked"] > 100
         releases.assert_runs(cluster.release(), machines)
         assert made.containers() == containers
-        assert "ports are unfiltered" in laptop.type("nodeagent diagnose demo")
-        laptop.must("echo 'ports: {cluster: open}' >>demo/cluster.yaml && nodeagent push demo")
         laptop.must("nodeagent diagnose demo --wait --timeout 180")
 
         for name in list(made.machines):

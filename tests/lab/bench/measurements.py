@@ -42,7 +42,7 @@ change nothing are repeated for a few seconds, at most five times. The others ru
 | column | what is timed |
 |---|---|
 | Docker | Docker's client 29 and Compose 5 with `-H ssh://…`, and with ssh's default settings |
-| 0.6.0 | that release, on a cluster of its own whose nodes also run 0.6.0 |
+| a version | that release, on a cluster of its own whose nodes also run it |
 | first | nodeagent, when it has no open SSH connection |
 | next | nodeagent, directly after another of its commands |
 

@@ -25,8 +25,8 @@ from tests.lab.rig.lab import Lab, Machine
 from tools import build_release
 
 #: The last release. What older ones have stored is in tests/data/releases.
-LAST = "58a5364f5c2200ad7f1ad6ef85b5736e65d832f8"
-LAST_VERSION = "0.6.0"
+LAST = "94270d71b0918357bc8d4cf8c8faae8a21ff01af"
+LAST_VERSION = "0.7.0"
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
 import platform

@@ -1,4 +1,4 @@
-"""Docker's client of Debian 13, for a laptop with release 0.5.0 or with Docker's own commands."""
+"""Docker's client of Debian 13, for a laptop on which Docker's own commands are typed."""
 
 from __future__ import annotations
 
