@@ -33,7 +33,6 @@ from nodeagent.machine.model import (
     Service,
 )
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.shared.records.drain_records import DRAIN_SUPPORT_META
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.address import node_address
@@ -175,7 +174,6 @@ def desired_services(
             **token_meta,
             **build_meta,
             **mtu_meta,
-            **(DRAIN_SUPPORT_META if spec.is_server else {}),
         },
         ttl_s=CHECK_TTL_S,
     )

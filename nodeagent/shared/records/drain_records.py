@@ -27,8 +27,6 @@ from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.shared.volumes.local_data import LocalData
 
 CORDON_LABEL = "nodeagent.drain"
-#: In a server's service metadata. Nodes of 0.6.0 send drain requests only to such a server.
-DRAIN_SUPPORT_META = {"drains": "yes"}
 _MAX_MESSAGE_LENGTH = 600
 
 # The reasons for which a node is drained.

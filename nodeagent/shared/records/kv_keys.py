@@ -209,11 +209,6 @@ class KvKeys:
         return f"{self.prefix}swarm/moves/"
 
     @property
-    def no_legacy_moves(self) -> str:
-        """Exists once the Swarm has no task left that release 0.2.0 has moved."""
-        return f"{self.prefix}swarm/no-earlier-moves"
-
-    @property
     def restart_lock(self) -> str:
         """Which node is out of service: see shared/maintenance_lock.py. All nodes may write it."""
         return f"{self.prefix}engine-restart"

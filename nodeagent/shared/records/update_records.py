@@ -21,7 +21,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
 
-OLDEST_RELEASE = "0.6.0"  # that can run in one cluster with this release
+OLDEST_RELEASE = "0.7.0"  # that can run in one cluster with this release
 FORCED_SUFFIX = " force"  # ends a request of `nodeagent update --now --force`
 _MAX_LINES = 100
 _MAX_LINE_LENGTH = 200

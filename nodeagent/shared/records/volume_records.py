@@ -24,7 +24,7 @@ NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a n
 # Of these records. Raise it whenever a grant changes, or servers of two releases would keep
 # overwriting each other's grants.
 FORMAT = 6
-MIN_FORMAT = 4  # that of release 0.6.0; restores and moves refuse a node with a lower one
+MIN_FORMAT = 5  # that of release 0.7.0; restores and moves refuse a node with a lower one
 CHECKS_FORMAT = 6  # from which a node checks whose directories it replaces
 LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is
 

@@ -17,7 +17,7 @@ from nodeagent.agent.features.drain.shutdown import (
     request_shutdown_drain,
 )
 from nodeagent.core import json_records, paths
-from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
+from nodeagent.machine.model import Op, Service, TerminationNotice, Unit
 from nodeagent.machine.swarm.services import JOB_LABEL, STACK_LABEL
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -79,11 +79,6 @@ def test_a_key_that_is_no_request_of_this_machine_drains_nothing(text: str) -> N
     shop["worker21"].host.consul.transact(Op("set", KEYS.drain_request("worker21"), text))
     shop.rounds(2)
     assert_untouched(shop, "worker21")
-
-
-def test_servers_announce_drains_to_nodes_of_0_6_0() -> None:
-    service = Shop()["server11"].host.consul.services()[service_id(NODE_SERVICE)]
-    assert service.meta["drains"] == "yes"
 
 
 # -- machines that go down

@@ -383,23 +383,3 @@ def test_after_a_move_of_0_2_the_service_is_the_owners_and_can_be_rolled_back(
     assert (shop.written("web"), shop.orchestrator.fewest["web"]) == (before, 1)
     assert shop.orchestrator.starts["web"] == 1
     assert roll_back(shop) == previous
-
-
-@pytest.mark.parametrize(("mode", "is_last_update"), [("ingress", True), ("host", False)])
-def test_new_ports_reach_a_task_that_0_2_has_moved(mode: str, is_last_update: bool) -> None:
-    shop = Shop()
-    shop.create("web", "worker21", EndpointSpec=ports(8080, mode))
-    shop.round()
-    moved_by_0_2(shop)
-    shop.rounds(2)
-    before = shop.written("web")
-    written = edit(shop, EndpointSpec=ports(9090, mode))
-    if not is_last_update:
-        before, written = written, edit(shop, Labels={"team": "red"})
-    for _ in range(3):
-        shop.orchestrator.tick(list(shop.nodes.values()))
-    assert not has_its_ports(shop), "the Swarm alone does not see to it"
-    shop.rounds(5)
-    assert has_its_ports(shop)
-    assert (shop.written("web"), shop.orchestrator.starts["web"]) == (written, 2)
-    assert roll_back(shop) == before

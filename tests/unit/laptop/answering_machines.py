@@ -43,7 +43,7 @@ def cluster_status(**states: str | None) -> RemoteResult:
         if state is not None:
             node = {"name": name, "address": ADDRESSES.get(name, "10.10.0.99"), "role": name[:6]}
             nodes.append(
-                {**node, "version": "0.6.0", "state": state, "sentence": state, "is_old": False}
+                {**node, "version": "0.7.0", "state": state, "sentence": state, "is_old": False}
             )
     summary = f"{len(nodes)} nodes"
     return printed({"schema_version": 1, "sentence": summary, "nodes": nodes, "services": []})

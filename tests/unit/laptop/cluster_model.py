@@ -106,8 +106,8 @@ class Node:
 
     @property
     def version(self) -> str:
-        return {OLD_DIGEST: "0.6.0", TOO_OLD_DIGEST: "0.5.0"}.get(
-            self.release, "0.7.0 (build beef)"
+        return {OLD_DIGEST: "0.7.0", TOO_OLD_DIGEST: "0.6.0"}.get(
+            self.release, "0.8.0 (build beef)"
         )
 
     def state(self) -> str:

@@ -57,7 +57,7 @@ class Program(PosixPath):
         return b"a release"
 
 
-NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.7.0", "beef")
+NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.8.0", "beef")
 
 
 class Killed(BaseException):

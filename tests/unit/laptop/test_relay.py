@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import io
-import re
 import shlex
 import stat
 import subprocess
@@ -156,11 +155,11 @@ def test_a_refused_command_reaches_no_machine(
 
 @pytest.mark.parametrize("line", ["restore demo db --download out", "drain demo worker1"])
 def test_a_server_that_is_too_old_gets_no_command(line, machines, capfd):
-    old = re.sub('"version": "[^"]*"', '"version": "0.5.0"', cluster_status().output)
+    old = cluster_status().output.replace("0.7.0", "0.6.0")
     machines.answers[STATUS] = RemoteResult(0, old, "")
     assert main(line.split()) == Exit.BLOCKED
     said = " ".join(capfd.readouterr().err.split())
-    assert said.startswith("nodeagent: server1 has nodeagent 0.5.0, which is too old")
+    assert said.startswith("nodeagent: server1 has nodeagent 0.6.0, which is too old")
     assert said.endswith("nodeagent push demo --upgrade")
 
 

@@ -28,7 +28,6 @@ from nodeagent.agent.features.drain.service_updates import (
     Workload,
     collect,
     has_legacy_label,
-    legacy_moved_tasks,
 )
 from nodeagent.agent.steps import disruption
 from nodeagent.agent.steps.acting_server import (
@@ -175,8 +174,6 @@ def _may_need_update(
     keys: KvKeys, cluster: MembersState, service: SwarmService, now: float
 ) -> bool:
     """Whether an earlier move, including one by release 0.2.0, may need a follow-up."""
-    if keys.no_legacy_moves not in cluster.entries:
-        return True
     if has_legacy_label(service.spec) or has_legacy_label(service.previous):
         return True
     record = MoveRecord.parse(cluster.entry(keys.move_record(service.id)).value)
@@ -246,7 +243,7 @@ def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Pl
         _plan_phase(drains, updated)
         or list(_report_progress(spec, cluster, drains, updated))
         or updates
-        or list(_update_records(keys, state, cluster, drains))
+        or list(moves.delete_outdated_records(keys, cluster.entries, state.workloads, drains))
     )
     if changes:
         return change(*changes)
@@ -277,21 +274,6 @@ def _plan_without_changes(
         if workload.refusal:
             messages.append(f"the Swarm refuses to update {workload.name}: {workload.refusal}")
     return done("; ".join(messages) or IDLE_SUMMARY)
-
-
-def _update_records(
-    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[moves.Drain]
-) -> Iterator[Change]:
-    """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
-    yield from moves.delete_outdated_records(keys, cluster.entries, state.workloads, drains)
-    if not (state.are_tasks_listed and state.workloads):
-        return
-    key = keys.no_legacy_moves
-    has_moved_tasks = any(map(legacy_moved_tasks, state.workloads))
-    if has_moved_tasks and key in cluster.entries:
-        yield DeleteKeys((key,), "record that release 0.2.0 has moved tasks")
-    if not has_moved_tasks and key not in cluster.entries:
-        yield UpdateRecord(key, "yes", 0, "record that all tasks follow their services' ports")
 
 
 def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:

@@ -21,8 +21,7 @@ from nodeagent.agent.features.drain.service_updates import (
     PORTS,
     Workload,
     follow_up,
-    is_moving_off,
-    plan_legacy_cleanup,
+    remove_legacy_label,
     replace_tasks,
 )
 from nodeagent.core import json_records
@@ -150,7 +149,7 @@ class Drain:
         """The services that have to move, or whose tasks are being replaced for this drain."""
         names = {workload.name for workload in self.services_to_move}
         for workload in self.workloads:
-            if is_moving_off(workload, self.node.id) or self._is_moving(workload):
+            if self._is_moving(workload):
                 names.add(workload.name)
         return [workload for workload in self.workloads if workload.name in names]
 
@@ -237,7 +236,7 @@ def plan_service_updates(
     is_move_wanted = _is_move_wanted(workload, drains, now)
     return (
         follow_up(keys, workload, is_move_wanted=is_move_wanted)
-        or plan_legacy_cleanup(keys, workload, now)
+        or remove_legacy_label(keys, workload, now)
         or _move_off_drained_nodes(keys, workload, drains, now)
     )
 

@@ -6,8 +6,8 @@ that one. Each update is recorded before it is made.
 
 Restores and moves of volumes change a service's placement, and keep the same record.
 
-Release 0.2.0 moved tasks differently, with a label and a constraint. This module also cleans up
-after such legacy moves.
+Release 0.2.0 moved tasks differently, with a label and a constraint. Its label can still be in a
+service's previous spec or in a backup, so this module reads and removes it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, Op
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import (
-    Port,
     SwarmService,
     SwarmTask,
     TaskTemplate,
@@ -41,7 +40,7 @@ _MAX_ERROR_LENGTH = 160
 
 # The causes of an update, other than a node's drain.
 BALANCE = "balance"
-PORTS = "ports"  # tasks that release 0.2.0 has moved lack the service's ports
+PORTS = "ports"  # releases up to 0.7.0 replaced tasks that lacked their service's ports
 VOLUMES = "volumes"  # a restore or a move has changed its placement
 
 
@@ -385,49 +384,22 @@ def _exact_digest(spec: JsonObject | None) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-# -- Cleaning up legacy moves
+# -- The legacy label
+
+# To move a service, release 0.2.0 added a constraint `node.id != X`, changed `UpdateConfig`, and
+# stored the owner's values and previous spec in this label. Afterwards the label remains in the
+# Swarm's `PreviousSpec`. Later releases only read it.
+MOVE_LABEL = "nodeagent.move"
+
+_NO_PLATFORM = [{"Architecture": "none", "OS": "none"}]  # kept new tasks from being scheduled
+_OVERRIDDEN = {"Order": "start-first", "FailureAction": "pause"}  # in `UpdateConfig`
 
 
-def plan_legacy_cleanup(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
-    """Return the update, if any, that a service needs because release 0.2.0 moved it.
-
-    An unfinished move is ended, and `docker service rollback` still restores the version in its
-    label. A moved task keeps the constraint `node.id != X` for as long as it runs, and the Swarm
-    does not replace such a task when only the service's ports change (swarmkit
-    orchestrator/task.go, `IsTaskDirty`). So the task is replaced here.
-    """
-    if workload.refusal:
-        return []
-    if has_legacy_label(workload.service.spec):
-        return _remove_label(keys, workload, now)
-    record = workload.valid_record
-    is_tried = record is not None and PORTS in record.causes
-    if is_tried or not workload.may_be_updated or not _has_outdated_ports(workload):
-        return []
-    reason = f"replace the tasks of {workload.name}, which have the ports of an earlier version"
-    return replace_tasks(keys, workload, [PORTS], now, reason)
-
-
-def is_moving_off(workload: Workload, node_id: str) -> bool:
-    """Whether a legacy constraint excludes the node, and is about to be removed."""
-    label = _read_legacy_label(workload.service.spec)
-    is_constrained = f"node.id != {node_id}" in label.get("constraints", ())
-    return is_constrained and not (workload.is_being_deployed or workload.refusal)
-
-
-def legacy_moved_tasks(workload: Workload) -> list[SwarmTask]:
-    """Return the tasks that have a constraint `node.id != X` which their service lacks."""
-    moved = []
-    for task in workload.wanted_tasks:
-        added = set(task.template.constraints) - set(workload.as_owner_wrote.template.constraints)
-        if any(constraint.startswith("node.id != ") for constraint in added):
-            moved.append(task)
-    return moved
-
-
-def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
+def remove_legacy_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     """Return the update that restores the owner's spec; nothing while it would cause harm."""
     service = workload.service
+    if workload.refusal or not has_legacy_label(service.spec):
+        return []
     spec = _owners_spec(service.spec)
     if service.is_rolled_back and service.previous == spec and workload.previous_spec:
         reason = f"roll {workload.name} back, as its owner asks"
@@ -451,46 +423,6 @@ def _move_age_s(label: JsonObject, now: float) -> float:
         return abs(now - json_text.valid_seconds(label.get("since")))
     except (ValueError, TypeError):
         return MOVE_TIMEOUT_S
-
-
-def _has_outdated_ports(workload: Workload) -> bool:
-    """Whether moved tasks have the ports of an earlier version of their service.
-
-    The API shows a task's ports only in host mode; otherwise this follows from the last update.
-    """
-    service, tasks = workload.service, legacy_moved_tasks(workload)
-    if not tasks:
-        return False
-    if service.has_new_endpoint:
-        return True
-    host_ports = [port for port in service.ports if port.mode == "host"]
-    return not all(_are_same_ports(host_ports, task.ports) for task in tasks)
-
-
-def _are_same_ports(wanted: Iterable[Port], published: Iterable[Port]) -> bool:
-    """Compare a spec's ports with a task's; the Engine chooses those that the spec leaves open."""
-    wanted_keys = {_port_key(port) for port in wanted}
-    published_keys = set()
-    for protocol, target, number in map(_port_key, published):
-        is_named = (protocol, target, number) in wanted_keys
-        published_keys.add((protocol, target, number if is_named else 0))
-    return published_keys == wanted_keys
-
-
-def _port_key(port: Port) -> tuple[str, int, int]:
-    """Return a port's protocol, target port and published port."""
-    return port.protocol, port.target, port.published
-
-
-# -- The legacy label
-
-# To move a service, release 0.2.0 added a constraint `node.id != X`, changed `UpdateConfig`, and
-# stored the owner's values and previous spec in this label. Afterwards the label remains in the
-# Swarm's `PreviousSpec`. Later releases only read it.
-MOVE_LABEL = "nodeagent.move"
-
-_NO_PLATFORM = [{"Architecture": "none", "OS": "none"}]  # kept new tasks from being scheduled
-_OVERRIDDEN = {"Order": "start-first", "FailureAction": "pause"}  # in `UpdateConfig`
 
 
 def has_legacy_label(spec: JsonObject | None) -> bool:

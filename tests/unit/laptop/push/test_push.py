@@ -569,14 +569,14 @@ def test_nothing_is_pushed_beside_an_agent_that_is_too_old(
     laptop = Laptop()
     laptop[old].release = TOO_OLD_DIGEST
     laptop.write(BACKUPS)
-    with pytest.raises(RefusedError, match=rf"{old} has nodeagent 0\.5\.0.* install 0\.6\.0 on"):
+    with pytest.raises(RefusedError, match=rf"{old} has nodeagent 0\.6\.0.* install 0\.7\.0 on"):
         laptop.push(**request_values)
     assert laptop.shell.installed_on == []
 
 
 def test_a_downgrade_does_not_skip_the_oldest_release() -> None:
-    release = replace(NEW_RELEASE, version="0.5.0")
-    with pytest.raises(RefusedError, match=r"first go back to 0\.6\.0"):
+    release = replace(NEW_RELEASE, version="0.6.0")
+    with pytest.raises(RefusedError, match=r"first go back to 0\.7\.0"):
         Laptop().push(find_release=lambda _processor: release, may_downgrade=True)
 
 

@@ -766,13 +766,13 @@ def test_no_update_starts_beside_an_agent_that_is_too_old(monkeypatch: pytest.Mo
     server.files.texts[paths.RELEASE_DIGEST] = "1" * 64
     make_due(world, ENGINE)
     with monkeypatch.context() as patch:
-        patch.setattr("nodeagent.agent.steps.services.__version__", "0.5.0")
+        patch.setattr("nodeagent.agent.steps.services.__version__", "0.6.0")
         cycle(worker)
     for _ in range(3):
         cycle(server)
         assert not slot(world).node
     assert not world.kv[KEYS.release("server11")].value, "another release could act on it"
-    assert "first upgrade worker22 to nodeagent 0.6.0" in what_update_prints(world)
+    assert "first upgrade worker22 to nodeagent 0.7.0" in what_update_prints(world)
     cycle(worker)
     assert run_until_updated(world) == ORDER
 
