@@ -121,7 +121,6 @@ AGENT_UNIT = "nodeagent.service"
 
 PROGRAM = Path("/opt/nodeagent")
 LAUNCHER = PROGRAM / "nodeagent"  # the script that starts the installed release
-RUN_NODEAGENT = f'exec {LAUNCHER} "$@"'  # a shell script; sudo's PATH may lack /usr/local/bin
 USER_DATA_FILES = Path("/opt/nodeagent/user-data")  # where cloud-init writes those of user-data
 PACKAGES_PENDING = PROGRAM / "packages-pending"  # from user-data; locked while apt installs them
 RELEASES = PROGRAM / "release"  # the release files, which new machines download from here

@@ -14,19 +14,10 @@ from nodeagent.core.errors import ModesIgnored, UsageError
 from nodeagent.laptop.ignore_files import keep_out, with_temporary
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.relay import run_on
-from nodeagent.laptop.ssh.cluster import (
-    RemoteCluster,
-)
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.machine.consul.snapshot_on_node import print_snapshot
 from nodeagent.machine.process.command_output import open_input, receive_file
-
-# Consul cannot write a snapshot to a pipe. Its file is in its container, if it runs in one.
-# It drops $1, in which `run_on` passes the width of the terminal.
-PRINT_SNAPSHOT = f"""shift; there="docker -H unix://{paths.SYSTEM_ENGINE_SOCKET} exec consul"
-$there true 2>/dev/null || there=
-directory=$($there mktemp -d) || exit
-trap '$there rm -rf "$directory"' EXIT; trap 'exit 1' HUP INT PIPE TERM
-{paths.LAUNCHER} "$@" "$directory/snapshot" >/dev/null && $there cat "$directory/snapshot"
-"""
+from nodeagent.machine.ssh import remote_node
 
 
 def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> int:
@@ -70,7 +61,8 @@ def _save_snapshot(cluster: RemoteCluster, machine: Target, words: list[str], fi
 
     def write(output: IO[bytes]) -> None:
         nonlocal exit_code
-        exit_code = run_on(cluster, machine, words, script=PRINT_SNAPSHOT, write=output.write)
+        pipe = cluster.shell.node(machine).pipe(print_snapshot, [str(paths.LAUNCHER), *words])
+        exit_code = remote_node.copy(pipe, output)
 
     if receive_file(file, write, is_intact=lambda _sha256: exit_code == 0):
         cluster.say(f"Saved the snapshot from {machine.name} to {file}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import IO
 
@@ -11,7 +11,6 @@ from nodeagent.core import paths, wrap_text
 from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, NotConfirmed
-from nodeagent.core.paths import RUN_NODEAGENT
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
@@ -20,13 +19,11 @@ from nodeagent.laptop.ssh.cluster import (
     follow_command,
     may_have_begun,
     run_command,
+    stream_program,
 )
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.process.command_output import Producer, copy_output
 from nodeagent.machine.terminal import CHOICES, can_ask
-
-# $1 is the width of this computer's terminal.
-RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
 
 
 def _print_output(data: bytes) -> None:
@@ -39,22 +36,13 @@ def _print_output(data: bytes) -> None:
 
 
 def run_on(
-    cluster: RemoteCluster,
-    machine: Target,
-    words: Sequence[str],
-    stdin: IO[bytes] | None = None,
-    *,
-    script: str = RUN_WITH_COLUMNS,
-    write: Callable[[bytes], object] = _print_output,
+    cluster: RemoteCluster, machine: Target, words: Sequence[str], stdin: IO[bytes] | None = None
 ) -> int:
-    """Stream the command's output, and return its exit code; raises HostError.
-
-    The output goes through this process, because ssh's exit code does not show a failed write.
-    """
-    arguments = (script, str(wrap_text.columns()), *words)
-    attach = partial(cluster.shell.attach, machine.ssh, *arguments, stdin=stdin)
+    """Stream the command's output, and return its exit code; raises HostError."""
+    command = ("env", f"COLUMNS={wrap_text.columns()}", str(paths.LAUNCHER), *words)
+    producer = partial(stream_program, cluster, machine, command, stdin=stdin)
     try:
-        return copy_output(lambda output: attach(output=output), write)
+        return copy_output(producer, _print_output)
     except HostError as error:
         raise may_have_begun(machine, words[0], error) from error
 
@@ -105,8 +93,8 @@ def run_on_server(
 def download_sender(cluster: RemoteCluster, words: Sequence[str]) -> Producer:
     """Return a command that writes the stream of `restore --download` from a server."""
     server = _find_server(cluster)
-    words = ["restore", f"--directory={cluster.directory.path}", *words]
-    return lambda output: cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
+    command = (str(paths.LAUNCHER), "restore", f"--directory={cluster.directory.path}", *words)
+    return partial(stream_program, cluster, server, command)
 
 
 def _find_server(cluster: RemoteCluster) -> Target:

@@ -6,6 +6,7 @@ its answer is checked against the same types. calls.py describes what such a fun
 
 from __future__ import annotations
 
+import contextlib
 import re
 import sys
 import threading
@@ -159,8 +160,9 @@ def copy(pipe: RemotePipe, output: IO[bytes], source: IO[bytes] | None = None) -
     def send() -> None:
         # A buffer would hold back what the user types, and its lock would prevent Python's exit.
         unbuffered = getattr(source, "raw", source)
-        while unbuffered and (chunk := unbuffered.read(CHUNK_BYTES)):
-            pipe.write(chunk)
+        with contextlib.suppress(OSError, ValueError):  # as for ssh, that ends the input
+            while unbuffered and (chunk := unbuffered.read(CHUNK_BYTES)):
+                pipe.write(chunk)
         pipe.end_input()
 
     pipe.show_errors(sys.stderr)  # which removes the escape sequences that a machine may send

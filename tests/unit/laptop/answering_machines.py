@@ -87,6 +87,7 @@ class Machines(FakeSsh):
 
     def become(self, name, command):
         """A command of nodeagent is in the tables without the program, and a file by its path."""
+        command = command[2:] if command[0] == "env" else command
         is_omitted = command[0] in (str(paths.LAUNCHER), "cat")
         return self.run_nodeagent(name, command[is_omitted:])
 

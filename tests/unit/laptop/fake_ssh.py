@@ -1,11 +1,15 @@
 """The stand-in for SSH in all unit tests: it answers the calls of machine/ssh/remote_node.py."""
 
 import json
+import sys
+import time
 from collections.abc import Iterator
 
 from nodeagent.core import json_records
 from nodeagent.machine.ssh import calls
+from nodeagent.machine.ssh.interpreter import Interpreter, server_command
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.ssh_pipe import SshPipe
 
 
 class FakeSsh:
@@ -72,3 +76,15 @@ class FakePipe:
 
     def close(self):
         getattr(self._items, "close", lambda: None)()
+
+
+class LocalPipes:
+    """Runs the real function of a pipe or stream in a local process; `prefix` stands for ssh."""
+
+    def __init__(self, *prefix):
+        self._command = [*prefix, sys.executable, *server_command()[1:]]
+
+    def open_pipe(self, machine, call, *, timeout_s):
+        python, deadline = Interpreter(self._command), time.monotonic() + timeout_s
+        assert python.start(call, deadline, deadline, is_stream=True)
+        return SshPipe(machine, python.ssh)

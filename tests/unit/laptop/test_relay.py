@@ -1,6 +1,6 @@
 """Commands for one node that are given a cluster's directory, and run over SSH.
 
-The relay's scripts run in a real shell here, with a script in place of the node's nodeagent.
+The relay's pipes are real here, with a script in place of the node's nodeagent.
 """
 
 from __future__ import annotations
@@ -9,10 +9,8 @@ import argparse
 import io
 import shlex
 import stat
-import subprocess
 import sys
 from pathlib import Path
-from typing import IO
 
 import pytest
 
@@ -23,6 +21,7 @@ from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.keyboard import Keyboard
 from tests.unit.laptop.answering_machines import STATUS, Machines, cluster_status, machines
+from tests.unit.laptop.fake_ssh import LocalPipes
 
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[bytes]
@@ -48,19 +47,10 @@ def server(machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         (root / name).write_text(text)
         (root / name).chmod(0o755)
 
-    def attach(
-        _login: str, script: str, *arguments: str, output: IO[bytes], stdin: IO[bytes] | None
-    ) -> int:
-        script = script.replace(str(paths.LAUNCHER), "nodeagent")
-        return subprocess.call(
-            ["sh", "-c", script, "sh", *arguments],
-            stdin=stdin or subprocess.DEVNULL,
-            stdout=output,
-            cwd=root / "home",
-            env={"PATH": f"{root}:/usr/bin:/bin", "TMPDIR": str(root / "home")},
-        )
-
-    monkeypatch.setattr(machines, "attach", attach)
+    home = root / "home"
+    env = ["env", f"--chdir={home}", f"PATH={root}:/usr/bin:/bin", f"TMPDIR={home}"]
+    monkeypatch.setattr(paths, "LAUNCHER", root / "nodeagent")
+    monkeypatch.setattr(machines, "open_pipe", LocalPipes(*env).open_pipe)
     monkeypatch.setattr(sys, "stdin", io.StringIO("no\n"))
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     return root
