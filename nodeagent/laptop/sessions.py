@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
@@ -24,14 +23,8 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
 from nodeagent.shared.swarm_listing import SwarmListing
 
-RUN_COMMAND = 'exec "$@"'
-LOGIN_SHELL = 'cd ~root; exec "${SHELL:-sh}" -l'
+LOGIN_SHELL = ("sh", "-c", 'cd ~root; exec "${SHELL:-sh}" -l')
 CONTAINER_SHELL = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
-# $1 is the container, and $2 is "terminal" or "".
-DOCKER_EXEC = (
-    "container=$1 terminal=$2; shift 2; exec docker exec --interactive "
-    '${{terminal:+--tty --env=TERM}} {options} -- "$container" "$@"'
-)
 MAX_NAMES = 8  # in a message
 
 
@@ -58,8 +51,7 @@ def run_on_node(
         machine, _ = first_answer(log_in, listed_servers(cluster))
     else:
         machine = cluster.machine(name)
-    script = RUN_COMMAND if command else LOGIN_SHELL
-    return cluster.shell.interact(machine.ssh, script, *command, has_terminal=has_terminal)
+    return cluster.shell.interact(machine.ssh, *(command or LOGIN_SHELL), has_terminal=has_terminal)
 
 
 def _log_in(cluster: RemoteCluster, machine: Target) -> None:
@@ -75,13 +67,12 @@ def run_in_task(
     environment: Sequence[str] = (),
 ) -> int:
     """Return the exit code of `docker exec`, which is the command's; raises HostError."""
-    script = DOCKER_EXEC.format(options=shlex.join(f"--env={each}" for each in environment))
-    arguments = (
-        task.container_id,
-        "terminal" if has_terminal else "",
-        *(command or CONTAINER_SHELL),
-    )
-    return cluster.shell.interact(task.machine.ssh, script, *arguments, has_terminal=has_terminal)
+    words = ["docker", "exec", "--interactive"]
+    if has_terminal:
+        words += ["--tty", "--env=TERM"]
+    words += [f"--env={each}" for each in environment]
+    words += ["--", task.container_id, *(command or CONTAINER_SHELL)]
+    return cluster.shell.interact(task.machine.ssh, *words, has_terminal=has_terminal)
 
 
 # -- Choosing a task

@@ -516,8 +516,8 @@ class RemoteShell(Protocol):
         It has no time limit. Raises LoginError if the session cannot be opened or is interrupted.
         """
 
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
-        """Run a script with this process's streams; return its exit code, or ssh's 255."""
+    def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
+        """Run a program with this process's streams; return its exit code, or ssh's 255."""
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         """Start a script as `run` does, without waiting for it."""

@@ -281,7 +281,8 @@ def test_ctrl_c_ends_no_session_of_another_command(
     program = (
         "import sys; from nodeagent.machine.ssh import client, connections\n"
         f"connections.MAX_AGE_S = {connections.MAX_AGE_S}\n"
-        "client.SshClient(sys.argv[1]).interact('web', 'echo in; cat', has_terminal=False)"
+        "client.SshClient(sys.argv[1]).interact("
+        "'web', 'sh', '-c', 'echo in; cat', has_terminal=False)"
     )
     pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     command = [sys.executable, "-c", program, str(owner.cluster_hosts)]

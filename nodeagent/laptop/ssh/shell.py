@@ -138,9 +138,9 @@ class CheckedShell:
         with self._checked(machine):
             return self._client.attach(machine, script, *arguments, output=output, stdin=stdin)
 
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+    def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
         with self._checked(machine):
-            return self._client.interact(machine, script, *arguments, has_terminal=has_terminal)
+            return self._client.interact(machine, *command, has_terminal=has_terminal)
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         with self._checked(machine):

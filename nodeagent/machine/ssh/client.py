@@ -389,16 +389,16 @@ class SshClient:
             raise LoginError("run a command on", machine, "the connection has failed", hint)
         return exit_code
 
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
-        """Run a script with this process's three streams, and return its exit code, or ssh's 255.
+    def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
+        """Run a program with this process's three streams; return its exit code, or ssh's 255.
 
         Nothing is filtered, as when the user runs ssh: the output may be binary, or for an editor.
         """
-        command = self._confirmed_command(machine, script, arguments)
+        ssh = self._confirmed_command(machine, 'exec "$@"', command)
         if has_terminal:
-            command[command.index("-T")] = "-t"
+            ssh[ssh.index("-T")] = "-t"
         try:
-            exit_code = subprocess.call(command)
+            exit_code = subprocess.call(ssh)
         except OSError as error:
             raise HostError("run", "ssh", error) from error
         return exit_code if exit_code >= 0 else 128 - exit_code  # as shells report a signal

@@ -116,7 +116,7 @@ class Machines(FakeSsh):
     ) -> str:
         return self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s).output
 
-    def interact(self, machine: str, _script: str, *arguments: str, has_terminal: bool) -> int:
+    def interact(self, machine: str, *arguments: str, has_terminal: bool) -> int:
         assert not has_terminal
         self.sessions.append((NAMES_BY_LOGIN[machine], arguments))
         return 42

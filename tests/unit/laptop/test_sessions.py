@@ -63,7 +63,8 @@ def test_exec_takes_the_named_task_or_the_first_that_answers(
     add_swarm(machines, shop_web=["worker1", "server2"])
     machines.off.add(off)
     assert main(["exec", "demo", *words.split(), "--", "echo", "a b", "--", "-v"]) == 42
-    assert machines.sessions == [(node, (CONTAINERS[node], "", "echo", "a b", "--", "-v"))]
+    docker = ("docker", "exec", "--interactive", "--", CONTAINERS[node])
+    assert machines.sessions == [(node, (*docker, "echo", "a b", "--", "-v"))]
 
 
 @pytest.mark.parametrize(
