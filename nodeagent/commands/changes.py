@@ -128,7 +128,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
-    """Options are sent under their former names, which nodes of all releases know."""
     from nodeagent.laptop.changes import changes_of_all_nodes, changes_of_node, since_option
     from nodeagent.laptop.ssh.cluster import run_command, say_output
 
