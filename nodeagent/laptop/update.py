@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from nodeagent.core import json_records
-from nodeagent.core.advice import advise
+from nodeagent.core.advice import Advice, advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -18,7 +18,7 @@ from nodeagent.laptop.ssh.cluster import (
     run_command,
 )
 from nodeagent.laptop.status import find_server
-from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
+from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, UpdateList
 
 TIMEOUT_S = 660.0  # a server waits up to 600 s for its own check
 
@@ -72,11 +72,11 @@ def read(cluster: RemoteCluster) -> UpdateList:
     )
 
 
-def _next_action(sentence: str, update_now_command: str) -> NextAction:
+def _next_action(sentence: str, update_now_command: str) -> Advice:
     """Return the server's sentence, with the command for this computer in place of the server's."""
     if not sentence.endswith(UPDATE_NOW_COMMAND):
-        return NextAction(sentence)
-    return NextAction(sentence.removesuffix(UPDATE_NOW_COMMAND).rstrip(), update_now_command)
+        return advise(sentence)
+    return advise(sentence.removesuffix(UPDATE_NOW_COMMAND).rstrip(), update_now_command)
 
 
 def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:

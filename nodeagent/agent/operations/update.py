@@ -8,11 +8,11 @@ from functools import partial
 from nodeagent.agent.features.updates import coordinator
 from nodeagent.agent.steps import acting_server
 from nodeagent.core import paths
+from nodeagent.core.advice import Advice, advise
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.update_records import UpdateJobState
 from nodeagent.shared.reports.update_list import (
     UPDATE_NOW_COMMAND,
-    NextAction,
     UpdateList,
 )
 from nodeagent.spec.spec import NodeSpec
@@ -32,7 +32,7 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
         due_by_node={own_name: work.due},
         held=work.held,
         check_error=work.check_error,
-        next_action=NextAction(message, UPDATE_NOW_COMMAND),
+        next_action=advise(message, UPDATE_NOW_COMMAND),
     )
     if not spec.is_server:
         return own_list
@@ -58,16 +58,16 @@ def _stop_reason(state: coordinator.RollingUpdateState) -> str:
     return state.slot.problem
 
 
-def _next_action(spec: NodeSpec, state: coordinator.RollingUpdateState) -> NextAction:
+def _next_action(spec: NodeSpec, state: coordinator.RollingUpdateState) -> Advice:
     slot = state.slot
     if slot.problem:
         message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"
-        return NextAction(message, UPDATE_NOW_COMMAND)
+        return advise(message, UPDATE_NOW_COMMAND)
     if message := coordinator.describe_wait(spec, state):
-        return NextAction(message)
+        return advise(message)
     if slot.node:
-        return NextAction(f"{slot.node} is being updated")
+        return advise(f"{slot.node} is being updated")
     if not any(report.due for report in state.reports.values()):
-        return NextAction("there is nothing to do")
+        return advise("there is nothing to do")
     message = f"nodes are updated one at a time, window: {spec.updates.window} (UTC); to start now:"
-    return NextAction(message, UPDATE_NOW_COMMAND)
+    return advise(message, UPDATE_NOW_COMMAND)

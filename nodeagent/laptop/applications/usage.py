@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
+from nodeagent.core.advice import advise
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.applications.ps import Overview, overview_of
 from nodeagent.laptop.applications.usage_on_node import NodeMeasurement, Space, measure
 from nodeagent.laptop.services import ask_manager
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.swarm_listing import SwarmListing
 
@@ -83,8 +85,8 @@ def _measure_nodes(cluster: RemoteCluster, swarm: SwarmListing) -> dict[str, Nod
     for node_id, machine in machines.items():
         answer = answers[machine]
         if isinstance(answer, HostError):
-            error = str(describe_error(machine, answer)).removeprefix(f"{machine.name}: ")
-            answer = NodeMeasurement(error=error)
+            error = advise(answer.cause).with_hint(answer.hint)
+            answer = NodeMeasurement(error=one_line(str(error)))
         measured[node_id] = answer
     return measured
 

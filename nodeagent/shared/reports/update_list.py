@@ -4,21 +4,14 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
+from nodeagent.core.advice import Advice
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION
 
 UPDATE_NOW_COMMAND = "sudo nodeagent update --now"
-
-
-class NextAction(NamedTuple):
-    """What happens next, and the command that the operator can run about it."""
-
-    message: str
-    command: str = ""
 
 
 @frozen_dataclass
@@ -30,19 +23,18 @@ class UpdateList:
     due_by_node: Mapping[str, Sequence[str]]  # in the order in which the nodes are updated
     held: Sequence[str]  # updates of this node that are held back until its owner allows them
     check_error: str  # why this node could not check for updates
-    next_action: NextAction
+    next_action: Advice  # what happens next, and what the operator can do about it
     # None on a worker, which cannot read these:
     updating_node: str | None = None
     stop_reason: str | None = None  # why the rolling update has stopped
 
     def as_json(self) -> JsonObject:
         """Return what `--json` prints (docs/update.schema.json)."""
-        message, command = self.next_action
         return {
             "schema_version": SCHEMA_VERSION,
             "node": self.node,
             "window": self.window,
-            "sentence": f"{message} {command}" if command else message,
+            "sentence": str(self.next_action),
             "nodes": [{"name": name, "due": list(due)} for name, due in self.due_by_node.items()],
             "held": list(self.held),
             "trouble": self.check_error,
@@ -62,7 +54,6 @@ def update_list_text(updates: UpdateList, columns: int) -> str:
         lines += wrap_paragraph(f"held back on {updates.node}: {', '.join(updates.held)}", columns)
     if updates.check_error:
         lines += wrap_paragraph(f"{updates.node}: {updates.check_error}", columns)
-    lines += wrap_paragraph(updates.next_action.message, columns)
-    if updates.next_action.command:  # on a line of its own, so that it can be copied
-        lines.append(f"  {updates.next_action.command}")
+    lines += wrap_paragraph(updates.next_action.sentence, columns)
+    lines += [f"  {command}" for command in updates.next_action.commands]
     return "\n".join(lines) + "\n"

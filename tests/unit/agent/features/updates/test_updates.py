@@ -363,7 +363,7 @@ def run_until_phase(world: World, phase: str) -> None:
 
 def what_update_prints(world: World) -> str:
     server = world.machines["server11"]
-    return update.read(server.spec, server.host).next_action.message
+    return update.read(server.spec, server.host).next_action.sentence
 
 
 @pytest.mark.parametrize(
