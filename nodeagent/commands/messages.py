@@ -14,8 +14,13 @@ import sys
 import threading
 from typing import TextIO
 
-from nodeagent.core.advice import Line, advise, as_text, render
-from nodeagent.core.progress import Done, Progress, Verbatim
+from nodeagent.core.advice import (
+    Line,
+    advise,
+    as_text,
+    render,
+)
+from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import terminal_size
 from nodeagent.machine import standard_streams, terminal
 
@@ -48,7 +53,7 @@ def _lay_out(message: Line, stream: TextIO) -> str:
     columns = int(relayed) if relayed.isdecimal() else 0
     if stream.isatty():
         columns = terminal_size().columns
-    if not columns or isinstance(message, Verbatim):
+    if not columns:
         return as_text(message)
     # A secret that is split over two lines would no longer be recognised.
     return "\n".join(render(advise(message).map(standard_streams.displayable), columns))

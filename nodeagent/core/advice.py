@@ -144,9 +144,9 @@ def join_lines(lines: Iterable[Line]) -> Advice:
     return advise(first).below(*rest)
 
 
-def printable(line: Line) -> Advice:
+def printable(line: Line) -> Line:
     """Apply `one_line` to each text, for advice that contains what a node has sent."""
-    return advise(line).map(one_line)
+    return one_line(line) if isinstance(line, str) else advise(line).map(one_line)
 
 
 def as_text(line: Line) -> str:

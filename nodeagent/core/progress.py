@@ -1,4 +1,4 @@
-"""Marks a line of output as a machine's progress, as the end of a command, or as verbatim."""
+"""Marks a line of output as a machine's progress, or as the end of a command's work."""
 
 from __future__ import annotations
 
@@ -16,10 +16,6 @@ class Progress(str):
         line = cls(f"{machine}: {activity}")
         line.machine = machine
         return line
-
-
-class Verbatim(str):
-    """A line that is not wrapped, because it comes from a node and could be a command."""
 
 
 class Done(str):

@@ -15,7 +15,7 @@ from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar
 
 from nodeagent.core import json_records, json_text, paths
-from nodeagent.core.advice import Advice, Say, advise, printable
+from nodeagent.core.advice import Line, Say, advise, printable
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import (
     Exit,
@@ -160,7 +160,7 @@ class NoMachineAnswers(HostError):
                 break
 
 
-def describe_error(machine: Target, error: HostError) -> Advice:
+def describe_error(machine: Target, error: HostError) -> Line:
     """Return one line with the machine's name, the cause and any hint."""
     if isinstance(error, RemoteCommandFailed):
         return error.advice

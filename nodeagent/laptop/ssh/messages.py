@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.progress import Verbatim
 from nodeagent.machine.ssh.login import RemoteResult
 
 MAX_MESSAGE_LENGTH = 600  # of a node's status
@@ -14,9 +14,11 @@ def failure_cause(result: RemoteResult) -> str:
     return relayed_line(result.last_line[:MAX_MESSAGE_LENGTH])
 
 
-def relayed_output(line: str, margin: str = "") -> str:
+def relayed_output(line: str, margin: str = "") -> Line:
     """Keep an indented line from being wrapped: half of a command could do harm when pasted."""
-    return Verbatim(margin + line) if line.startswith(" ") else margin + line
+    if line.startswith("  "):
+        return Fix(margin + line[2:], place=None, form="verbatim")
+    return margin + line
 
 
 def relayed_line(line: str) -> str:

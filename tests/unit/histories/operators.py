@@ -191,7 +191,7 @@ class Operator:
         self._turn.acquire()
         while not self.has_ended:
             try:
-                self._is_dead, self.said = False, []
+                self._is_dead, self.said = False, Said()
                 self._run(*shlex.split(self.command)[1:])
                 self.has_ended = True
             except Killed:

@@ -87,7 +87,7 @@ class SimulatedSwarm:
         stack = stack.pulling() if more.pop("pull", False) else stack
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
         this: Any = self
-        self.changes, self.said, self.examined, self.retired = [], [], [], []
+        self.changes, self.said, self.examined, self.retired = [], Said(), [], []
         return Deployment(
             request, this, Directory(Path("demo"), Mock()), self.clock, self.said.append
         )

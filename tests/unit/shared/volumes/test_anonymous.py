@@ -98,7 +98,7 @@ def test_no_command_is_printed_for_a_path_that_workers_cannot_be_told():
     refusal = objection(found, "alder", "drain")
     assert refusal is not None
     assert "docker cp" in refusal.fix
-    assert "$(x)" not in json.dumps(refusal.describe(""))
+    assert "$(x)" not in str(refusal.describe(""))
 
 
 # -- Stopped tasks

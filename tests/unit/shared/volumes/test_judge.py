@@ -121,7 +121,7 @@ def test_the_refusal_of_a_deployment_that(case):
     locations, services, command = DEPLOYMENTS[case]
     refusals = plan(locations, *services).refusals
     assert len(refusals) == bool(command)
-    assert all(any(line.endswith(command) for line in each.advice) for each in refusals)
+    assert all(any(str(line).endswith(command) for line in each.advice) for each in refusals)
 
 
 def test_with_prune_a_renamed_service_takes_over_the_volume():

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.core.advice import as_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.images import RegistryAnswer
@@ -29,7 +30,7 @@ def swarm():
 
 
 def lines_for(swarm, text, **options):
-    lines = plan_lines(swarm.plan(text, **options))
+    lines = list(map(as_text, plan_lines(swarm.plan(text, **options))))
     return [line for line in lines if line.startswith(("shop_", "  "))]
 
 
