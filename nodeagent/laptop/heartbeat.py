@@ -2,28 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 
-from nodeagent.core import paths
 from nodeagent.core.advice import Say, advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Problem, Secret, SpecError
 from nodeagent.laptop.directory.directory import HEARTBEAT_FILE_NAME, ClusterDirectory
+from nodeagent.laptop.heartbeat_on_node import store_heartbeat
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.restic_credentials import DIGEST_SCRIPT
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
-from nodeagent.machine.protocols import RemoteShell
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.ssh.remote_programs import run_nodeagent
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import document
 from nodeagent.spec.keys import Cluster
-
-# $1 is the prefix of the heartbeat's keys, and $2 is the key for the URL, or "". Deleting the
-# record of the last check makes the next check due immediately.
-STORE_SCRIPT = f"""set -e
-{paths.LAUNCHER} consul kv delete -recurse "$1"
-[ -z "$2" ] || {paths.LAUNCHER} consul kv put "$2" -
-"""
 
 
 def read_url(directory: ClusterDirectory) -> Secret | None:
@@ -45,7 +36,7 @@ def push_url(
     url: Secret | None,
     directory: ClusterDirectory,
     cluster: Cluster,
-    shell: RemoteShell,
+    shell: CheckedShell,
     server: Target,
     say: Say,
     *,
@@ -55,18 +46,15 @@ def push_url(
     if url is None:
         return False
     keys, text = KvKeys(cluster.key_prefix), url.reveal()
-    stored = shell.run(server.ssh, DIGEST_SCRIPT, keys.heartbeat_url, timeout_s=COMMAND_TIMEOUT_S)
-    printed = f"{text}\n" if text else ""  # by `consul kv get`
-    if hashlib.sha256(printed.encode()).hexdigest() in stored:
+    node = shell.node(server, operation="set up")
+    stored = node.call(run_nodeagent, ("consul", "kv", "get", keys.heartbeat_url))
+    if stored.output.removesuffix("\n") == text:
         return False
     if is_plan:
         say(f"The heartbeat would {'get a new address' if text else 'be turned off'}.")
         return True
     directory.ignore_keys(say)
-    arguments = (keys.heartbeat, keys.heartbeat_url if text else "")
-    shell.run(
-        server.ssh, STORE_SCRIPT, *arguments, stdin=text.encode(), timeout_s=COMMAND_TIMEOUT_S
-    )
+    node.check(node.call(store_heartbeat, keys.heartbeat, keys.heartbeat_url, text))
     status = shell_command("nodeagent", "status", directory.path)
     say(
         advise("The heartbeat has a new address. To see its calls:", status)

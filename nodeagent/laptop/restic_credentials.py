@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from pathlib import Path
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records
 from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, Problem, SpecError
@@ -15,17 +14,15 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.messages import failure_cause
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
-from nodeagent.machine.protocols import RemoteShell
+from nodeagent.laptop.ssh.parallel import READY_TIMEOUT_S
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.ssh.remote_programs import run_nodeagent
 from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE, dump_variables
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec import document
 from nodeagent.spec.keys import Cluster
 
-DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
-TRY_SCRIPT = f"exec {paths.LAUNCHER} try-storage"  # the address may have a password, too
-PUT_SCRIPT = f'exec {paths.LAUNCHER} consul kv put "$1" -'
 _SAME_IN_A_SHELL = re.compile(
     r"""[ \t]* (?: \#.*
       | (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*) =
@@ -74,7 +71,9 @@ def _stored_variables(path: Path) -> str:
     return dump_variables(variables)
 
 
-def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> bool:
+def are_new(
+    credentials: Credentials, cluster: Cluster, shell: CheckedShell, server: Target
+) -> bool:
     """Whether the credentials differ from the cluster's.
 
     A directory without any, such as a fresh clone from git, leaves the cluster's credentials
@@ -83,15 +82,16 @@ def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, serv
     if not credentials.files:
         return False
     key = KvKeys(cluster.key_prefix).volume_credentials
-    stored = shell.run(server.ssh, DIGEST_SCRIPT, key, timeout_s=COMMAND_TIMEOUT_S)
-    return hashlib.sha256(f"{json_records.dump(credentials)}\n".encode()).hexdigest() not in stored
+    stored = shell.node(server).call(run_nodeagent, ("consul", "kv", "get", key))
+    return stored.output != f"{json_records.dump(credentials)}\n"
 
 
-def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> None:
+def store(credentials: Credentials, cluster: Cluster, shell: CheckedShell, server: Target) -> None:
     """Write the credentials to Consul, for the servers to distribute; raises HostError."""
     key = KvKeys(cluster.key_prefix).volume_credentials
     content = json_records.dump(credentials).encode()
-    shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
+    node = shell.node(server, operation="set up")
+    node.check(node.call(run_nodeagent, ("consul", "kv", "put", key, "-"), content))
 
 
 def try_storage(
@@ -103,9 +103,9 @@ def try_storage(
     """
     cluster.say(f"{server.name}: testing the storage")
     content = json_records.dump(credentials).encode() if credentials.files else b""
-    result = cluster.shell.call(
-        server.ssh, TRY_SCRIPT, stdin=f"{address}\n".encode() + content, timeout_s=READY_TIMEOUT_S
-    )
+    stdin = f"{address}\n".encode() + content  # the address may have a password, too
+    node = cluster.shell.node(server, timeout_s=READY_TIMEOUT_S)
+    result = node.call(run_nodeagent, ["try-storage"], stdin)
     if result.exit_code != 0:
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"

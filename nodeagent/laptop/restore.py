@@ -14,7 +14,6 @@ from pathlib import Path
 
 import yaml
 
-from nodeagent.core import paths
 from nodeagent.core.advice import Fix
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
@@ -29,8 +28,11 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
+from nodeagent.laptop.ssh.installer_on_node import print_uploaded_backup
 from nodeagent.machine.backup.tools import BackupTools
-from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
+from nodeagent.machine.ssh import remote_node
+from nodeagent.machine.volumes.remote_restic import RemoteRestic
+from nodeagent.machine.volumes.restic import packages_for, temporary_file
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, rehearsal
 from nodeagent.shared.backups.restore_source import RestoreSource, open_local_file
 from nodeagent.shared.backups.storage import (
@@ -56,8 +58,6 @@ NO_ISOLATION_WARNING = (
     "Its services are not isolated, and have their real secrets: they can send mail, call other "
     "servers and write to shared storage, as they do in {name}."
 )
-# A server keeps the backup under its SHA-256 during the restore, and among its backups afterwards.
-READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS}/*"$2" 2>&-'
 
 
 @frozen_dataclass
@@ -239,7 +239,7 @@ class ClusterRestore:
         credentials = restic_credentials.read_credentials(self.directory)
         key = contents.encryption_key(self._keys, self.bootstrap.pki)
         reader = servers_among(self.request.targets)[0]
-        remote = RemoteRestic(self.bootstrap.shell, reader.ssh)
+        remote = RemoteRestic(self.bootstrap.shell.node(reader, operation="run restic on"))
         self.bootstrap.say(f"{reader.name}: reading the storage with restic")
         self.installed.extend(remote.install(packages_for(address)))
         if self.installed:
@@ -260,8 +260,8 @@ class ClusterRestore:
         """Yield a temporary copy of the backup that the new servers have begun to restore."""
         shell, suffix = self.bootstrap.shell, backup_names.name_suffix(sha256)
         for server in self.request.servers:
-            cat = partial(shell.attach, server.ssh, READ_BACKUP_SCRIPT, sha256, suffix)
-            with temporary_file(f"copy{suffix}", lambda file: cat(output=file)) as path:  # noqa: B023
+            pipe = shell.node(server).pipe(print_uploaded_backup, sha256, suffix)
+            with temporary_file(f"copy{suffix}", partial(remote_node.copy, pipe)) as path:
                 if self.tools.digest(path) == sha256:
                     yield path
                     return

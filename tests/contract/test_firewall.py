@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
-import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +15,8 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network import firewall
 from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.machine.probes.local_probes import LocalProbes
-from nodeagent.machine.ssh.remote_script import script_with_imports
+from nodeagent.machine.ssh.calls import Call
+from nodeagent.machine.ssh.interpreter import Interpreter, server_command
 from nodeagent.shared.firewall import drops, rule_sets
 from nodeagent.shared.firewall.drops import Dropped
 from nodeagent.shared.records.encryption_records import TunnelSettings
@@ -220,18 +222,21 @@ def test_a_file_that_lacks_the_chain_is_not_edited(tmp_path) -> None:
 
 
 def before_installation(*, uses_our_dns=True):
-    script = script_with_imports(firewall_on_node.find_blocked, "10.10.0.11", uses_our_dns, 8301)
-    return json.loads(subprocess.check_output([sys.executable, "-IS", "-"], input=script.encode()))
+    call = Call.of(firewall_on_node.find_blocked, "10.10.0.11", uses_our_dns, 8301)
+    python, deadline = Interpreter(list(server_command())), time.monotonic() + 120
+    with contextlib.closing(python.ssh):
+        python.start(call, deadline, deadline, is_stream=False)
+        return json.loads(python.result(deadline).output)
 
 
 def test_bootstrap_finds_the_same_on_a_machine_without_nodeagent_or_docker(tmp_path) -> None:
     sh("ip link delete docker0")
     (tmp_path / "oracle").write_text(oracle_firewall.RULES)
     sh(f"iptables-restore {tmp_path}/oracle")
-    assert before_installation(uses_our_dns=False) == {}
+    assert before_installation(uses_our_dns=False) is None
     sh(nft("counter", hook="forward", policy="drop"))
     found = before_installation()
     assert "containers' DNS queries" in found["cause"]
     assert "connections to other machines" in found["cause"]
     sh("\n".join(line for line in found["fix"] if not line.startswith("sed")))
-    assert before_installation() == {}
+    assert before_installation() is None

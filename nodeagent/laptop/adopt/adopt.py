@@ -13,18 +13,18 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.advice import Say
-from nodeagent.core.control_characters import shell_command
+from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption, pinning
+from nodeagent.laptop.adopt import on_node
+from nodeagent.laptop.adopt.on_node import SwarmMachineFacts
 from nodeagent.laptop.adopt.survey import (
-    INSPECT_SCRIPT,
     AdoptionCandidate,
     AdoptionSurvey,
-    SwarmMachineFacts,
     default_cluster,
-    parse_facts,
+    validated,
 )
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
@@ -34,9 +34,12 @@ from nodeagent.laptop.directory import records, renewal
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.plan import PLAN_ENDING
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
+from nodeagent.laptop.ssh import identity_on_node
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.probe import Probe, agent_ports
 from nodeagent.laptop.user_data import StagedFile, with_setting
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_node import OldPython
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared import swarm_nodes
@@ -47,17 +50,7 @@ from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
 NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
-_IF_INSTALLED = f"[ ! -e {paths.IDENTITY} ] || "
-# An interrupted installation may have left only the staged files, and no launcher.
-_RESET_SCRIPT = f"""
-if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets --yes; fi
-rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
-rmdir {paths.STATE} 2>/dev/null || :
-"""
-# All machines get the program's file before the first one is adopted.
-_REMOVE_UPLOAD_SCRIPT = f"""
-[ "$(ls -A {paths.PROGRAM} 2>/dev/null)" != {paths.RELEASES.name} ] || rm -rf {paths.PROGRAM}
-"""
+Answer = SwarmMachineFacts | LoginError | OldPython
 
 
 @frozen_dataclass
@@ -104,9 +97,8 @@ class Adopter:
         self.ssh.shell.add_targets(
             each for each in logins if machine_list.LOGIN.fullmatch(each.ssh)
         )
-        for node, login, answer in zip(
-            others, logins, in_parallel(self._inspect, logins), strict=True
-        ):
+        found = in_parallel(self._inspect, logins)
+        for node, login, answer in zip(others, logins, found, strict=True):
             if isinstance(answer, SwarmMachineFacts) and answer.node_id == node.id:
                 by_id[node.id] = (login, answer)
                 del left_out[node.id]
@@ -116,16 +108,20 @@ class Adopter:
             _make_candidate(*by_id[node.id], node) for node in manager.nodes if node.id in by_id
         ]
         members.sort(key=lambda member: (not member.is_server, member.name))
-        return AdoptionSurvey(manager, members, left_out)
+        too_old = {one_line(str(each)) for each in answers + found if isinstance(each, OldPython)}
+        return AdoptionSurvey(manager, members, left_out, sorted(too_old))
 
-    def _inspect(self, target: Target) -> SwarmMachineFacts | LoginError:
+    def _inspect(self, target: Target) -> Answer:
         # The address may come from a manager, which can report anything.
         if not machine_list.LOGIN.fullmatch(target.ssh):
             return LoginError("log in to", target.name, "it has no address")
+        node = self.ssh.shell.node(target)
         try:
-            return parse_facts(target.ssh, self.ssh.inspector.ask(target, INSPECT_SCRIPT))
-        except LoginError as error:
+            return validated(node.call(on_node.swarm_member))
+        except (LoginError, OldPython) as error:
             return error
+        except ValueError as error:
+            raise node.failure(f"unclear answer: {error}") from error
 
     # -- Adoption
 
@@ -183,8 +179,7 @@ class Adopter:
 
     def _write_directory(self, nodes: Sequence[Target], server: Target) -> None:
         """Write cluster.yaml from this server's spec, and add the nodes to the list."""
-        script = f"cat {paths.SPEC}"
-        text = self.ssh.shell.run(server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
+        text = self.ssh.shell.node(server).call(identity_on_node.identity).spec
         servers_spec = spec.parse(text, f"{server.name}:{paths.SPEC}", Spec)
         records.complete_directory(self.ssh.directory, servers_spec, nodes)
         listed = self.ssh.directory.machines()
@@ -231,7 +226,7 @@ class Adopter:
     def apply_options(self, survey: AdoptionSurvey) -> None:
         """Apply the spec's options to the adopted nodes, one node at a time."""
         for member in self._adopted_members(survey):
-            self._run_on_member(member, "give it its options", "nodeagent adopt --options")
+            self._run_on_member(member, "give it its options", on_node.apply_options)
         self.print_paragraph(survey.describe_applied_options())
 
     def ask_and_undo_adoption(self, survey: AdoptionSurvey, *, is_confirmed: bool) -> None:
@@ -256,37 +251,36 @@ class Adopter:
         for notice in renewal.save_before_reset(ssh.directory, ssh.shell, adopted, ssh.pki):
             ssh.say(notice)
         for member in self._adopted_members(survey):
-            self._run_on_member(
-                member, "restore its original options", _IF_INSTALLED + "nodeagent adopt --as-found"
-            )
+            self._run_on_member(member, "restore its original options", on_node.restore_options)
         for member in self._adopted_members(survey):
-            self._run_on_member(member, "remove nodeagent", _RESET_SCRIPT)
+            self._run_on_member(member, "remove nodeagent", on_node.undo_installation)
         for member in survey.members:
             if not member.facts.is_adopted:
-                ssh.shell.run(member.target.ssh, _REMOVE_UPLOAD_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+                ssh.shell.node(member.target, operation="continue on").call(on_node.remove_upload)
 
     def _adopted_members(self, survey: AdoptionSurvey) -> list[AdoptionCandidate]:
         """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
         members = [each for each in survey.members if each.facts.is_adopted]
         return sorted(members, key=lambda each: (each.is_server, each.swarm_node.is_leader))
 
-    def _run_on_member(self, member: AdoptionCandidate, action: str, script: str) -> None:
+    def _run_on_member(
+        self, member: AdoptionCandidate, action: str, function: Callable[[], RemoteResult]
+    ) -> None:
         self.ssh.say(Progress.of(member.name, action))
+        node = self.ssh.shell.node(member.target, timeout_s=NODE_TIMEOUT_S)
         try:
-            self.ssh.shell.run(member.target.ssh, script, timeout_s=NODE_TIMEOUT_S)
+            node.check(node.call(function))
         except HostError as error:
             raise HostError("continue on", member.name, error.cause) from error
 
 
-def _find_manager(
-    given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | LoginError]
-) -> SwarmMachineFacts:
-    """Return a manager that has a leader; raises LoginError or RefusedError without one."""
+def _find_manager(given_targets: Sequence[Target], answers: Sequence[Answer]) -> SwarmMachineFacts:
+    """Return a manager that has a leader; raises HostError or RefusedError without one."""
     for answer in answers:
         if isinstance(answer, SwarmMachineFacts) and answer.nodes:
             return answer
     for target, answer in zip(given_targets, answers, strict=True):
-        if isinstance(answer, LoginError):
+        if isinstance(answer, HostError):
             raise answer
         if answer.state == "locked":
             raise RefusedError(f"the Swarm is locked on {target.name}:", "docker swarm unlock")

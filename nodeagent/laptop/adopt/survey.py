@@ -1,69 +1,37 @@
 """The result of inspecting a running Swarm for `adopt`.
 
-This module parses what each machine reports, decides whether the Swarm can be adopted, chooses the
-default settings, and describes the plan. It has no side effects.
+This module validates what each machine reports, decides whether the Swarm can be adopted, chooses
+the default settings, and describes the plan. It has no side effects.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Network
 
-from nodeagent.core import json_text, port_numbers
+from nodeagent.core import port_numbers
 from nodeagent.core.advice import Line, advise, printable
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.adopt import on_node
+from nodeagent.laptop.adopt.on_node import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.preflight import CONSUL_PORTS
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
-from nodeagent.machine.docker.responses import parse_swarm_node
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.release.release_file import python_problem
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
 from nodeagent.spec import daemon_json
 from nodeagent.spec.keys import MAX_SERVERS, NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-INSPECT_SCRIPT = script_for(on_node.swarm_member)
 _MAX_VALUE_LENGTH = 100  # characters of a name or a version that a machine reports
 PORT_OFFSETS = (0, 1000, 2000, 3000)
 ALTERNATIVE_DOMAIN = "nodeagent"  # if the user's own Consul already has the default domain
-
-
-@frozen_dataclass
-class SwarmMachineFacts:
-    """What `INSPECT_SCRIPT` reports about one machine."""
-
-    name: str  # its host name, in the form that names a node
-    processor: str
-    python: tuple[int, int]
-    addresses: Mapping[str, str]  # each with its network
-    ports: frozenset[int]  # on which something listens
-    has_ufw: bool
-    is_node: bool  # of this cluster, since CheckedShell reaches none of another
-    is_half_installed: bool
-    is_adopted: bool
-    engine: str  # its version; "" if no Engine answers
-    is_snap: bool
-    daemon_json: str
-    containers: int
-    state: str  # in its Swarm: active | locked | inactive | …
-    node_id: str
-    # The rest only on a manager:
-    swarm_id: str
-    has_autolock: bool
-    services: int
-    nodes: tuple[SwarmNode, ...]  # none without a leader
-
-    @property
-    def is_installed(self) -> bool:
-        return self.is_node and not self.is_half_installed
 
 
 @frozen_dataclass
@@ -90,6 +58,7 @@ class AdoptionSurvey:
     manager: SwarmMachineFacts
     members: Sequence[AdoptionCandidate]  # servers first
     left_out: Mapping[str, str]  # the reason for each node that is not a member, by its id
+    too_old: Sequence[str] = ()  # a sentence for each machine whose Python cannot inspect it
 
     @property
     def servers(self) -> list[AdoptionCandidate]:
@@ -111,6 +80,8 @@ class AdoptionSurvey:
 
     def check(self) -> None:
         """Raise RefusedError with every obstacle to adopting this Swarm."""
+        if self.too_old:
+            raise RefusedError("; ".join(self.too_old))
         obstacles = [each for member in self.members for each in _obstacles(member)]
         for name, count in Counter(member.name for member in self.members).items():
             if count > 1:
@@ -200,40 +171,29 @@ class AdoptionSurvey:
                 )
 
 
-def parse_facts(login: str, output: str) -> SwarmMachineFacts:
-    """Parse the output of `INSPECT_SCRIPT`; raises HostError if it is anything else."""
+def validated(facts: SwarmMachineFacts) -> SwarmMachineFacts:
+    """Return what a machine has reported, safe to print; raises ValueError if it is impossible."""
+
+    def short(text: str) -> str:
+        return one_line(text[:_MAX_VALUE_LENGTH])
+
     try:
-        return _facts_from_json(json_text.parse(output))
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise HostError("inspect", login, f"unclear answer: {output[:200]}") from error
-
-
-def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
-    def short_text(key: str) -> str:
-        return one_line(str(answer[key])[:_MAX_VALUE_LENGTH])
-
-    interfaces = map(ipaddress.IPv4Interface, answer["addresses"])
-    major, minor = answer["python"]
-    return SwarmMachineFacts(
-        name=short_hostname(short_text("hostname")),
-        processor=short_text("processor"),
-        python=(int(major), int(minor)),
-        addresses={str(each.ip): str(each.network) for each in interfaces},
-        ports=frozenset(map(int, answer["ports"])),
-        has_ufw=answer["has_ufw"] is True,
-        is_node=answer["is_node"] is True,
-        is_half_installed=answer["is_half_installed"] is True,
-        is_adopted=answer["is_adopted"] is True,
-        engine=short_text("engine"),
-        is_snap=answer["is_snap"] is True,
-        daemon_json=str(answer["daemon_json"]),
-        containers=int(answer["containers"]),
-        state=short_text("state"),
-        node_id=short_text("node_id"),
-        swarm_id=short_text("swarm_id"),
-        has_autolock=answer["has_autolock"] is True,
-        services=int(answer["services"]),
-        nodes=tuple(map(parse_swarm_node, answer["nodes"])),
+        _ = facts.nodes
+    except (KeyError, TypeError, AttributeError) as error:
+        raise ValueError("the entry of a node is incomplete") from error
+    return replace(
+        facts,
+        name=short_hostname(short(facts.name)),
+        processor=short(facts.processor),
+        python=facts.python[:2],
+        addresses={
+            str(IPv4Address(address)): str(IPv4Network(network))
+            for address, network in facts.addresses.items()
+        },
+        engine=short(facts.engine),
+        state=short(facts.state),
+        node_id=short(facts.node_id),
+        swarm_id=short(facts.swarm_id),
     )
 
 

@@ -239,7 +239,7 @@ class Bootstrap:
         if request.is_plan:
             return True
         # Consul is still listening there, so the probe cannot test its ports yet.
-        as_new = {name: replace(each, spec="", ports=frozenset()) for name, each in facts.items()}
+        as_new = {name: replace(each, spec="", ports=()) for name, each in facts.items()}
         trial = replace(request, targets=self._with_roles(targets, facts), is_plan=True)
         replace(self, say=lambda _line: None)._make_nodes(trial, as_new, [])
         request.confirm("Start over?")
@@ -368,7 +368,7 @@ class Bootstrap:
             self.say(line)
         for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):
             self.say(line)
-        containers.check_firewalls(self.inspector, cluster, targets, facts)
+        containers.check_firewalls(self.shell, cluster, targets, facts)
 
     def _describe_cluster(
         self, request: BootstrapRequest, cluster: Cluster, server: Target | None

@@ -11,22 +11,20 @@ from nodeagent.core.wrap_text import columns, fix_columns, wrap_paragraph
 from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.inspector import SshInspector
 from nodeagent.laptop.ssh.messages import failure_cause
 from nodeagent.laptop.ssh.parallel import READY_TIMEOUT_S, in_parallel
-from nodeagent.machine.protocols import RemoteShell
-from nodeagent.machine.ssh.remote_script import script_with_imports
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.ssh.remote_programs import run_nodeagent
 from nodeagent.shared.findings import Check, matches_any
 from nodeagent.shared.records.self_test_records import SelfTest
 from nodeagent.spec.keys import Cluster
 
-SELF_TEST_SCRIPT = "nodeagent self-test --json"
 # The check of `diagnose` that finds the same on a node, and that the spec can mute.
 FIREWALL_CHECK = Check("host.net.firewall", "host", "", lambda _facts: ())
 
 
 def check_firewalls(
-    inspector: SshInspector, cluster: Cluster, targets: Sequence[Target], facts: FactsByName
+    shell: CheckedShell, cluster: Cluster, targets: Sequence[Target], facts: FactsByName
 ) -> None:
     """Raise RefusedError if the firewall of a new machine would block its containers.
 
@@ -40,9 +38,8 @@ def check_firewalls(
     failures = {}
 
     def examine(target: Target) -> None:
-        program = firewall_on_node.find_blocked
-        script = script_with_imports(program, target.address, uses_our_dns, gossip_port)
-        found = SelfTest.parse(inspector.ask(target, script))
+        node = shell.node(target)
+        found = node.call(firewall_on_node.find_blocked, target.address, uses_our_dns, gossip_port)
         if found is not None and found.cause:
             failures[target.name] = found
 
@@ -53,7 +50,7 @@ def check_firewalls(
         raise RefusedError(f"{_describe(heading, targets, failures)}\n{on_purpose}")
 
 
-def check_self_tests(shell: RemoteShell, targets: Sequence[Target]) -> None:
+def check_self_tests(shell: CheckedShell, targets: Sequence[Target]) -> None:
     """Wait for the self-test of these ready nodes; raises RefusedError if one fails.
 
     A node that has failed before is tested again.
@@ -61,7 +58,8 @@ def check_self_tests(shell: RemoteShell, targets: Sequence[Target]) -> None:
     failures = {}
 
     def wait_for(target: Target) -> None:
-        answer = shell.call(target.ssh, SELF_TEST_SCRIPT, timeout_s=READY_TIMEOUT_S)
+        node = shell.node(target, timeout_s=READY_TIMEOUT_S)
+        answer = node.call(run_nodeagent, ("self-test", "--json"))
         result = SelfTest.parse(answer.output)
         if result is None:
             hint = "the node is installed; run this again"

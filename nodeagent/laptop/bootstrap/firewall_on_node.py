@@ -1,6 +1,6 @@
 """Finds out whether a new machine's firewall would block its containers, without changing it.
 
-It runs there before nodeagent and perhaps Docker are installed, sent by `script_with_imports`.
+It runs there before nodeagent and perhaps Docker are installed: see machine/ssh/calls.py.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from nodeagent.machine.probes.firewall import probe_packets
 from nodeagent.machine.probes.protocol import NetworkSetup
 from nodeagent.machine.ssh.remote_programs import has_ufw, list_interfaces, output_of, read_text
 from nodeagent.shared.firewall import drops, rule_sets
+from nodeagent.shared.records.self_test_records import SelfTest
 
 TIMEOUT_FACTOR = 3.0  # the machine may still be booting
 BRIDGE_ADDRESSES = ("172.17.0.1/16", "172.18.0.1/16")  # the Engine takes the first that is free
@@ -29,8 +30,8 @@ class _ThisMachine:
         return read_text(path)
 
 
-def find_blocked(address: str, uses_our_dns: bool, gossip_port: int) -> dict[str, object]:
-    """Return the fields of a `SelfTest`; {} if nothing is dropped, or that cannot be found out."""
+def find_blocked(address: str, uses_our_dns: bool, gossip_port: int) -> SelfTest | None:
+    """Return the failure; None if nothing is dropped, or if that cannot be found out."""
     os.environ["PATH"] = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
     machine = _ThisMachine()
     setup = _network_setup(address, _rules_that_stay(machine, gossip_port))
@@ -42,14 +43,14 @@ def find_blocked(address: str, uses_our_dns: bool, gossip_port: int) -> dict[str
     try:
         found = drops.find_dropped(send, setup, packets, (), rule_sets.read_saved(machine))
     except HostError:
-        return {}
+        return None
     if not found:
-        return {}
-    return {
-        "cause": f"the firewall there drops {' and '.join(map(drops.describe, found))}",
-        "evidence": list(dict.fromkeys(line for each in found for line in drops.evidence(each))),
-        "fix": [command for each in found for command in each["fix"]],
-    }
+        return None
+    return SelfTest(
+        cause=f"the firewall there drops {' and '.join(map(drops.describe, found))}",
+        evidence=tuple(dict.fromkeys(line for each in found for line in drops.evidence(each))),
+        fix=tuple(command for each in found for command in each["fix"]),
+    )
 
 
 def _rules_that_stay(machine: _ThisMachine, gossip_port: int) -> dict[str, str]:

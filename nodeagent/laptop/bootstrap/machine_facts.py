@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import functools
-import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import replace
 from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import get_args
 
 import yaml
 
-from nodeagent.core import file_limits, json_records, json_text
+from nodeagent.core import file_limits
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, RefusedError, SpecError
+from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap import on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import Interface, short_hostname
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.spec import document, keys, value_types
 from nodeagent.spec.address import (
     address_for_any_subnet,
@@ -31,51 +29,12 @@ from nodeagent.spec.address import (
 )
 from nodeagent.spec.spec import Role
 
-INSPECT_SCRIPT = script_for(on_node.machine_facts)
 MAX_PORT = 65535
 
 
 @frozen_dataclass
-class DockerFacts:
-    """The state of a machine's Docker Engine before the installation."""
-
-    is_installed: bool = False
-    can_be_installed: bool = True
-    version: str = ""  # "": unknown
-    package: str = ""  # "": not from a known package
-    is_snap: bool = False
-    is_running: bool = False
-    containers: int = 0  # running containers
-    container_names: tuple[str, ...] = ()  # of those, without a Swarm's tasks; () on a Swarm's node
-    auto_removed: tuple[str, ...] = ()  # of those, the ones that were started with --rm
-    has_stopped: bool = False  # an earlier run has recorded containers, and not started them yet
-    is_in_swarm: bool = False
-    managers: tuple[str, ...] = ()  # the addresses of that Swarm's managers
-    vxlan_port: int = 0  # that Swarm's; only a manager knows it
-
-
-@frozen_dataclass
-class MachineFacts:
-    """What must be known about a machine before anything is changed on it."""
-
-    interfaces: tuple[Interface, ...]
-    private_address: str  # from the provider's metadata; "" unless the machine has that address
-    processor: str  # as `uname -m` has it
-    python: tuple[int, int]
-    linux: tuple[int, int]
-    can_have_nft: bool  # it has nft, or apt to install it
-    hostname: str  # in the form that names a node, regardless of the list; may be invalid
-    baked: str  # the text of paths.BAKED; "": it is not from a baked image
-    spec: str = field(repr=False)  # the text of paths.SPEC; "": it is not a node
-    lacks_packages: bool = False  # nodeagent is installed, but apt did not finish successfully
-    has_wireguard: bool = False  # in its kernel
-    has_ufw: bool = False  # and it is on
-    # These change from one moment to the next, so they do not tell two machines apart.
-    ports: frozenset[int] = field(default=frozenset(), compare=False)  # on which something listens
-    has_firewall: bool = field(default=False, compare=False)  # a local rule can drop packets
-    is_booting: bool = field(default=False, compare=False)  # cloud-init has not ended
-    is_unused: bool = field(default=False, compare=False)  # nodeagent has no data of a Swarm there
-    docker: DockerFacts = field(default=DockerFacts(), compare=False)
+class MachineFacts(on_node.Facts):
+    """A machine's facts after `validated`, and what follows from them."""
 
     @property
     def addresses(self) -> list[str]:
@@ -135,69 +94,28 @@ def _top_level_words(text: str) -> Mapping[str, str] | None:
     return words
 
 
-def parse_facts(name: str, output: str) -> MachineFacts:
-    """Parse the output of `INSPECT_SCRIPT`; raises HostError if it is anything else."""
-    try:
-        answer = json_text.parse(output)
-        interfaces = tuple(
-            Interface(
-                one_line(_expect_string(interface_name)[:15]),
-                str(IPv4Interface(_expect_string(address))),
-            )
-            for interface_name, address in answer["interfaces"]
-        )
-        private_address = _expect_string(answer["private_address"])
-        return MachineFacts(
-            interfaces=interfaces,
-            private_address=private_address
-            if interface_with_address(private_address, interfaces)
-            else "",
-            processor=_expect_name(answer["processor"]),
-            python=_major_and_minor(answer["python"]),
-            linux=_major_and_minor(answer["linux"]),
-            can_have_nft=answer["can_have_nft"] is True,
-            hostname=short_hostname(one_line(_expect_string(answer["hostname"])[:64])),
-            baked=_expect_string(answer["baked"]),
-            spec=_expect_string(answer["spec"]),
-            lacks_packages=answer.get("lacks_packages") is True,
-            has_wireguard=answer.get("has_wireguard") is True,
-            has_ufw=answer.get("has_ufw") is True,
-            has_firewall=answer.get("has_firewall") is True,
-            ports=frozenset(map(int, answer.get("ports", ()))),
-            is_booting=answer.get("is_booting") is True,
-            is_unused=answer.get("is_unused") is True,
-            docker=_parse_docker(answer.get("docker", {})),
-        )
-    except (ValueError, TypeError, KeyError) as error:
-        raise HostError("inspect", name, f"unclear answer: {output[:200]}") from error
-
-
-def _parse_docker(answer: object) -> DockerFacts:
-    docker = json_records.parse(DockerFacts, json.dumps(answer))
-    if docker is None or not 0 <= docker.vxlan_port <= MAX_PORT:
-        raise ValueError("no facts of Docker")
-    return replace(
-        docker, version=one_line(docker.version[:64]), package=_expect_name(docker.package)
+def validated(facts: on_node.Facts) -> MachineFacts:
+    """Return what a machine has reported, safe to print; raises ValueError if it is impossible."""
+    docker = facts.docker
+    for word in (facts.processor, docker.package):
+        if not re.fullmatch(r"[\w./-]{0,64}", word, re.ASCII):
+            raise ValueError(f"{word!r} is not a name")
+    if len(facts.python) != 2 or len(facts.linux) != 2:
+        raise ValueError("a version does not have two numbers")
+    if not 0 <= docker.vxlan_port <= MAX_PORT:
+        raise ValueError(f"{docker.vxlan_port} is not a port")
+    interfaces = tuple(
+        Interface(one_line(each.name[:15]), str(IPv4Interface(each.address)))
+        for each in facts.interfaces
     )
-
-
-def _major_and_minor(numbers: Sequence[str | int]) -> tuple[int, int]:
-    major, minor = numbers
-    return int(major), int(minor)
-
-
-def _expect_string(value: object) -> str:
-    """Return a string unchanged; raises TypeError for anything else."""
-    if not isinstance(value, str):
-        raise TypeError("not a text")
-    return value
-
-
-def _expect_name(text: str) -> str:
-    """Return a short, simple name unchanged; raises ValueError for anything else."""
-    if not re.fullmatch(r"[\w./-]{0,64}", text, re.ASCII):
-        raise ValueError("not a word")
-    return text
+    has_private_address = interface_with_address(facts.private_address, interfaces)
+    return replace(
+        MachineFacts(**vars(facts)),
+        interfaces=interfaces,
+        private_address=facts.private_address if has_private_address else "",
+        hostname=short_hostname(one_line(facts.hostname[:64])),
+        docker=replace(docker, version=one_line(docker.version[:64])),
+    )
 
 
 # -- Cluster addresses

@@ -11,7 +11,8 @@ from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.probe import Probe, agent_ports, swarm_ports
-from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.protocols import Clock
 from nodeagent.spec.keys import Cluster
 
 
@@ -29,7 +30,7 @@ def check_isolation(targets: Sequence[Target], facts: FactsByName) -> None:
 
 
 def probe_ports(
-    shell: RemoteShell,
+    shell: CheckedShell,
     clock: Clock,
     request: BootstrapRequest,
     cluster: Cluster,

@@ -7,10 +7,9 @@ ready. The record outlasts the command, so repeating an interrupted command star
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
-from nodeagent.core import json_text, paths
 from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, RefusedError
@@ -18,14 +17,11 @@ from nodeagent.laptop.bootstrap import on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.inspector import SshInspector
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S, in_parallel
+from nodeagent.laptop.ssh.parallel import READY_TIMEOUT_S, in_parallel
 from nodeagent.machine import polling
-from nodeagent.machine.ssh.remote_script import script_for
+from nodeagent.machine.ssh.remote_node import RemoteNode
 
 QUESTION = "Stop these containers while Docker restarts, and start them again?"
-# It appends, because an earlier run may have recorded containers that are stopped by now.
-RECORD_SCRIPT = f'echo "" "$@" >>{paths.STOPPED_CONTAINERS} && sync {paths.STOPPED_CONTAINERS}'
-FORGET_SCRIPT = f"rm -f {paths.STOPPED_CONTAINERS}"
 SETTLE_S = 2.0  # a container that cannot work usually exits within this time
 RESTARTING_TIMEOUT_S = 30.0  # for a container that its restart policy is restarting
 RUNNING_STATES = ("running", "paused")
@@ -62,12 +58,7 @@ def refuse_auto_removed(targets: Sequence[Target], facts: FactsByName) -> None:
 
 def record(inspector: SshInspector, targets: Sequence[Target]) -> None:
     """Record the running containers on each of these machines; raises HostError."""
-
-    def record_on(target: Target) -> None:
-        ids = _ask(inspector, target, on_node.running_containers).values()
-        inspector.shell.run(target.ssh, RECORD_SCRIPT, *ids, timeout_s=COMMAND_TIMEOUT_S)
-
-    in_parallel(record_on, targets)
+    in_parallel(lambda target: _node(inspector, target).call(on_node.record_containers), targets)
 
 
 def start(inspector: SshInspector, targets: Sequence[Target]) -> None:
@@ -77,7 +68,7 @@ def start(inspector: SshInspector, targets: Sequence[Target]) -> None:
     """
     failures = _start_all(inspector, targets)
     for target in targets:
-        inspector.shell.run(target.ssh, FORGET_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        _node(inspector, target).call(on_node.forget_containers)
     if failures:
         heading = "the nodes are ready, but these containers of yours are not running:"
         ending = "Fix the causes, and start the containers. Then run this again."
@@ -108,12 +99,13 @@ def _start_all(inspector: SshInspector, targets: Sequence[Target]) -> list[Line]
 
 
 def _start_on(inspector: SshInspector, target: Target) -> list[Line]:
-    refusals = _ask(inspector, target, on_node.start_containers)
+    node = _node(inspector, target)
+    refusals = node.call(on_node.start_containers)
     if not refusals:
         return []
     inspector.clock.wait(SETTLE_S)
     for _ in polling.attempts(inspector.clock, interval_s=SETTLE_S, timeout_s=RESTARTING_TIMEOUT_S):
-        states = _ask(inspector, target, on_node.container_states)
+        states = node.call(on_node.container_states)
         if "restarting" not in states.values():
             break
     if running := [name for name, state in states.items() if state in RUNNING_STATES]:
@@ -127,11 +119,6 @@ def _start_on(inspector: SshInspector, target: Target) -> list[Line]:
     return lines
 
 
-def _ask(inspector: SshInspector, target: Target, program: Callable[[], object]) -> dict[str, str]:
-    script = script_for(program).encode()
-    output = inspector.shell.run(target.ssh, "python3 -", stdin=script, timeout_s=READY_TIMEOUT_S)
-    try:
-        return {name: str(text) for name, text in json_text.parse(output).items()}
-    except (ValueError, AttributeError) as error:
-        cause = f"unclear answer: {output[:200]}"
-        raise HostError("ask about the containers of", target.name, cause) from error
+def _node(inspector: SshInspector, target: Target) -> RemoteNode:
+    operation = "ask about the containers of"
+    return inspector.shell.node(target, timeout_s=READY_TIMEOUT_S, operation=operation)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.progress import Progress
+from nodeagent.laptop.bootstrap import start_over_on_node
 from nodeagent.laptop.bootstrap.machine_facts import (
     FactsByName,
     MachineFacts,
@@ -29,20 +30,6 @@ from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4
 from nodeagent.spec.keys import TESTED_CONSUL_TAG, Consul
 from nodeagent.spec.spec import Spec
-
-AGENT_SCRIPT = f'[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl "$1" {paths.AGENT_UNIT}'
-# The archive is made once: after an interruption, `reset` may have removed half of its files.
-RESET_SCRIPT = f"""
-kept={paths.KEPT_DOWNLOADS}
-[ ! -e {paths.PACKAGES_PENDING} ] || flock {paths.PACKAGES_PENDING} rm {paths.PACKAGES_PENDING}
-if [ ! -e $kept ]; then
-    (umask 077; tar -cPf $kept.part --ignore-failed-read {paths.IMAGES} {paths.RELEASES}/*.pyz \\
-        2>/dev/null) && mv $kept.part $kept
-fi
-{paths.LAUNCHER} reset --force --drop-secrets --yes || exit
-[ ! -e $kept ] || tar -xPf $kept
-rm -f $kept $kept.part
-"""
 
 
 def is_possible(directory: ClusterDirectory, targets: Sequence[Target], facts: FactsByName) -> bool:
@@ -95,13 +82,15 @@ def reset_nodes(inspector: SshInspector, nodes: Sequence[Target]) -> bool:
 
     def tell_agents(command: str) -> None:
         def tell(node: Target) -> None:
-            inspector.shell.run(node.ssh, AGENT_SCRIPT, command, timeout_s=2 * COMMAND_TIMEOUT_S)
+            remote = inspector.shell.node(node, timeout_s=2 * COMMAND_TIMEOUT_S, operation="set up")
+            remote.call(start_over_on_node.control_agent, command)
 
         in_parallel(tell, nodes)
 
     def reset(node: Target) -> None:
         inspector.say(Progress.of(node.name, "remove nodeagent, and keep the downloads"))
-        result = inspector.shell.call(node.ssh, RESET_SCRIPT, timeout_s=SCRIPT_TIMEOUT_S)
+        remote = inspector.shell.node(node, timeout_s=SCRIPT_TIMEOUT_S, operation="start over on")
+        result = remote.call(start_over_on_node.reset_keeping_downloads)
         if result.exit_code != 0:
             raise HostError("start over on", node.name, failure_cause(result), "run this again")
 

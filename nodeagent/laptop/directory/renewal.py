@@ -17,16 +17,14 @@ from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.directory.key_files import replace_user_data
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.installer_on_node import read_secrets
+from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.user_data import engine_source, parse_files, render
-from nodeagent.machine.protocols import Pki, RemoteShell
+from nodeagent.machine.protocols import Pki
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Agent, Cluster
 from nodeagent.spec.spec import Role, Spec
-
-# Prints secrets.json if it has the cluster key, as `cluster_secrets.has_cluster_key` finds it.
-READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRETS}"""
 
 
 def renew_user_data(
@@ -124,7 +122,7 @@ def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki, say
 
 
 def save_before_reset(
-    directory: ClusterDirectory, shell: RemoteShell, machines: Sequence[Target], pki: Pki
+    directory: ClusterDirectory, shell: CheckedShell, machines: Sequence[Target], pki: Pki
 ) -> list[Line]:
     """Copy these machines' keys to the directory, and verify the copy; return any notices.
 
@@ -135,7 +133,8 @@ def save_before_reset(
     notices: list[Line] = []
     texts = {}
     for machine in machines:
-        texts[machine] = shell.run(machine.ssh, READ_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        text = shell.node(machine).call(read_secrets)
+        texts[machine] = text if cluster_secrets.has_cluster_key(text) else ""
         if machine.role == "server":
             _renew_secrets(directory, texts[machine], pki, notices.append)
     saved = read(directory, pki)

@@ -10,19 +10,19 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
-from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
+from nodeagent.laptop.bootstrap import on_node
+from nodeagent.laptop.bootstrap.machine_facts import MachineFacts, validated
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.parallel import (
-    COMMAND_TIMEOUT_S,
     LOGIN_TIMEOUT_S,
     READY_TIMEOUT_S,
     RETRY_S,
     ROOT_LOGIN_TIMEOUT_S,
     in_parallel,
 )
+from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine import polling
-from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.protocols import Clock
 from nodeagent.machine.ssh.client import HostKeyMismatch
 
 _NO_ROUTE_FROM_HERE = "Network is unreachable"  # waiting for a boot does not help
@@ -42,7 +42,7 @@ class SeveralLoginsFailed(HostError):
 class SshInspector:
     """Collects the facts of machines; `say` prints a line of progress."""
 
-    shell: RemoteShell
+    shell: CheckedShell
     clock: Clock
     say: Say
 
@@ -90,29 +90,24 @@ class SshInspector:
 
         def inspect_one(target: Target) -> None:
             with contextlib.suppress(HostError):
-                output = self.ask(target, machine_facts.INSPECT_SCRIPT)
-                facts[target.name] = machine_facts.parse_facts(target.name, output)
+                facts[target.name] = self._facts(target)
 
         in_parallel(inspect_one, targets)
         return facts
 
-    def ask(self, target: Target, script: str, *arguments: str) -> str:
-        """Run a Python script on the machine and return its output."""
-        return self.shell.run(
-            target.ssh,
-            'python3 - "$@"',
-            *arguments,
-            stdin=script.encode(),
-            timeout_s=COMMAND_TIMEOUT_S,
-        )
+    def _facts(self, target: Target) -> MachineFacts:
+        node = self.shell.node(target)
+        try:
+            return validated(node.call(on_node.machine_facts))
+        except ValueError as error:
+            raise node.failure(f"unclear answer: {error}") from error
 
     def _inspect(self, target: Target, may_wait: Callable[[], bool]) -> MachineFacts:
         """Return one machine's facts, waiting for it to boot; raises LoginError on a timeout."""
         errors: list[LoginError] = []
         for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
             try:
-                output = self.ask(target, machine_facts.INSPECT_SCRIPT)
-                return machine_facts.parse_facts(target.name, output)
+                return self._facts(target)
             except LoginError as error:
                 errors.append(error)
             # ssh's "Permission denied": a new machine may answer before it has its owner's key.

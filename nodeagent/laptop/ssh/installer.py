@@ -15,9 +15,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.redaction import redact
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import installer_on_node
 from nodeagent.laptop.ssh.messages import MAX_MESSAGE_LENGTH, failure_cause
 from nodeagent.laptop.ssh.parallel import (
-    COMMAND_TIMEOUT_S,
     INSTALL_TIMEOUT_S,
     LOGIN_TIMEOUT_S,
     READY_TIMEOUT_S,
@@ -25,9 +25,11 @@ from nodeagent.laptop.ssh.parallel import (
     in_parallel,
 )
 from nodeagent.laptop.ssh.readiness import PROGRESS_INTERVAL_S, StatusWatcher, progress_interval_s
+from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.user_data import StagedFile, parse_files, tar_archive
 from nodeagent.machine import polling
-from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.protocols import Clock
+from nodeagent.machine.ssh.remote_programs import run_nodeagent
 from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, Source
 from nodeagent.spec.spec import Role
 
@@ -48,28 +50,25 @@ UPLOAD_SCRIPT = """
 mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
-APT_ERROR_SCRIPT = f"grep -s -m1 '^E: ' {paths.PACKAGES_PENDING} || :"
 
 
 @frozen_dataclass
 class SshInstaller:
     """Uploads files and installs nodes; `say` prints a line of progress."""
 
-    shell: RemoteShell
+    shell: CheckedShell
     clock: Clock
     say: Say
     watcher: StatusWatcher
 
     def upload(self, target: Target, file: Path, destination: Path, digest: str) -> None:
         """Upload a file with this SHA-256 to a machine, unless it is already there."""
-        present = self.shell.run(
-            target.ssh, 'sha256sum <"$1" || :', str(destination), timeout_s=COMMAND_TIMEOUT_S
-        )
-        if digest in present:
+        node = self.shell.node(target, operation="set up")
+        if node.call(installer_on_node.has_upload, str(destination), digest):
             return
         self.say(Progress.of(target.name, f"send {file.name}"))
         content = file.read_bytes()
-        self.shell.run(
+        result = self.shell.call(
             target.ssh,
             UPLOAD_SCRIPT,
             str(destination),
@@ -77,6 +76,7 @@ class SshInstaller:
             stdin=content,
             timeout_s=READY_TIMEOUT_S,
         )
+        node.check(result)
 
     def install_all(
         self,
@@ -137,7 +137,7 @@ class SshInstaller:
 
     def _report_apt_error(self, target: Target, last_error: str) -> str:
         """Return apt's last error, and print it if it is new. The status may not show it."""
-        output = self.shell.run(target.ssh, APT_ERROR_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        output = self.shell.node(target).call(installer_on_node.apt_error)
         error = redact(one_line(output.strip()[:MAX_MESSAGE_LENGTH]))
         if error not in ("", last_error):
             self.say(f"{target.name}: apt tries again after: {error}")
@@ -149,12 +149,13 @@ class SshInstaller:
         The server knows what has changed since the cluster was created: servers, keys and versions.
         Raises HostError if its answer is not user-data.
         """
-        script = 'nodeagent user-data --role "$1"'
+        node = self.shell.node(server, timeout_s=READY_TIMEOUT_S, operation="set up")
         for _ in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=LOGIN_TIMEOUT_S):
             try:
-                user_data = self.shell.run(server.ssh, script, role, timeout_s=READY_TIMEOUT_S)
-                parse_user_data(user_data, server)
-                return user_data
+                result = node.call(run_nodeagent, ("user-data", "--role", role))
+                node.check(result)
+                parse_user_data(result.output, server)
+                return result.output
             except HostError as error:  # it may be starting
                 failure = error
         raise failure

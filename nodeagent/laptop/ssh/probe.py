@@ -1,7 +1,7 @@
 """Tests with real packets whether machines can reach each other on the cluster's ports.
 
 `bootstrap`, `add` and `adopt` run the probe before their first change. It starts
-machine/network/port_probe.py on each machine. An inconclusive result is reported as unknown, and
+probe_on_node.py on each machine. An inconclusive result is reported as unknown, and
 does not stop the command. It also sends a packet of full size, which a switch with a smaller MTU
 than the machines' would drop.
 """
@@ -11,26 +11,28 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from importlib import resources
 from typing import NamedTuple
 
-from nodeagent.core import json_text, port_numbers
+from nodeagent.core import port_numbers
 from nodeagent.core.advice import Fix, Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
-from nodeagent.machine.protocols import Clock, RemoteSession, RemoteShell
+from nodeagent.laptop.ssh.probe_on_node import NarrowPath, ProbeReport, probe
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.protocols import Clock
+from nodeagent.machine.ssh.remote_node import Stream
 from nodeagent.spec.keys import Cluster
 
-SCRIPT = 'exec python3 -c "$@"'
 MAX_NEIGHBOURS = 8  # tested by each machine, besides the servers; all pairs for up to nine
 ROUNDS = 4  # at most. UDP needs two: one sends it, and the next shows what has arrived
 ROUND_INTERVAL_S = 1.0  # after the second one
 MAX_LINES = 4  # of pairs in a refusal
-# In a machine's answer: a peer that packets of full size do not reach.
-_LOST = re.compile(r"lost/([\d.]+)/(\d{3,5})/(\d{3,5})/([!-~]{0,15})", re.ASCII)
+Sessions = dict[str, Stream[ProbeReport]]  # these two by the machine's name
+Reports = Mapping[str, ProbeReport]
+Loss = tuple[Target, Target, NarrowPath]  # with its sender and its receiver
 
 
 class ProbePort(NamedTuple):
@@ -48,16 +50,6 @@ class ProbeRoute(NamedTuple):
     sender: Target
     receiver: Target
     port: ProbePort
-
-
-class NarrowPath(NamedTuple):
-    """A path between two machines that drops packets of full size."""
-
-    sender: Target
-    receiver: Target
-    full_bytes: int
-    largest_bytes: int  # that arrives
-    interface: str  # the sender's; "" if it is unknown
 
 
 FILES = ProbePort("tcp", port_numbers.FILES_PORT, is_for_servers=True)
@@ -92,7 +84,7 @@ def swarm_ports(cluster: Cluster, vxlan_port: int | None) -> list[ProbePort]:
 class Probe:
     """One probe between these machines, whose cluster addresses must be known."""
 
-    shell: RemoteShell
+    shell: CheckedShell
     clock: Clock
     machines: Sequence[Target]
     ports: Sequence[ProbePort]
@@ -107,7 +99,7 @@ class Probe:
         routes = list(self._routes())
         if not routes:
             return []
-        sessions: dict[str, RemoteSession] = {}
+        sessions: Sessions = {}
         try:
             in_parallel(lambda each: self._start(each, routes, sessions), self.machines)
             blocked, unknown, narrow = self._try(routes, sessions)
@@ -137,10 +129,7 @@ class Probe:
                     if is_needed and is_tried:
                         yield ProbeRoute(sender, receiver, port)
 
-    def _start(
-        self, machine: Target, routes: Sequence[ProbeRoute], sessions: dict[str, RemoteSession]
-    ) -> None:
-        source = (resources.files("nodeagent") / "machine/network/port_probe.py").read_text("utf-8")
+    def _start(self, machine: Target, routes: Sequence[ProbeRoute], sessions: Sessions) -> None:
         ports = {str(route.port) for route in routes if route.receiver == machine}
         if machine.name in self.nodes:
             ports = set()
@@ -150,59 +139,52 @@ class Probe:
         for route, endpoint in zip(own, endpoints, strict=True):
             if route.port.protocol == "tcp" and not route.port.is_for_servers:
                 measured.setdefault(route.receiver, endpoint)
-        lists = (sorted(ports), endpoints, measured.values())
-        arguments = (source, machine.address, *map(" ".join, lists))
-        sessions[machine.name] = self.shell.open_session(machine.ssh, SCRIPT, *arguments)
+        arguments = (machine.address, sorted(ports), endpoints, list(measured.values()))
+        with contextlib.suppress(HostError):
+            sessions[machine.name] = self.shell.node(machine).stream(probe, *arguments)
 
     def _try(
-        self, routes: Sequence[ProbeRoute], sessions: Mapping[str, RemoteSession]
-    ) -> tuple[list[ProbeRoute], list[ProbeRoute], list[NarrowPath]]:
+        self, routes: Sequence[ProbeRoute], sessions: Sessions
+    ) -> tuple[list[ProbeRoute], list[ProbeRoute], list[Loss]]:
         """Return the blocked routes, the routes with an unknown result, and the narrow paths."""
-        listening = answers = self._ask(sessions, self.machines)
+        answers = self._ask(sessions, sessions)
         silent = list(routes)
         for number in range(ROUNDS):
             if number > 1:
                 self.clock.wait(ROUND_INTERVAL_S)
-            answers = self._ask(sessions, [each for each in self.machines if each.name in answers])
+            answers = self._ask(sessions, answers)
             silent = [route for route in silent if not _has_passed(route, answers)]
-            judged = [route for route in silent if self._can_judge(route, listening, answers)]
+            judged = [route for route in silent if self._can_judge(route, answers)]
             if not judged and (number or not silent):
                 break
         unknown = [route for route in silent if route not in judged]
         return judged, unknown, list(self._narrow_paths(answers))
 
-    def _narrow_paths(self, answers: Mapping[str, list[object]]) -> Iterator[NarrowPath]:
+    def _narrow_paths(self, answers: Reports) -> Iterator[Loss]:
         by_address = {machine.address: machine for machine in self.machines}
         for sender in self.machines:
-            for entry in answers.get(sender.name, ()):
-                lost = _LOST.fullmatch(str(entry))
-                if lost and lost[1] in by_address:
-                    peer, full, largest, interface = lost.groups()
-                    yield NarrowPath(sender, by_address[peer], int(full), int(largest), interface)
+            paths = answers[sender.name].narrow if sender.name in answers else []
+            for path in sorted(paths, key=lambda each: each.peer):
+                if path.peer in by_address and _is_plausible(path):
+                    yield sender, by_address[path.peer], path
 
-    def _ask(
-        self, sessions: Mapping[str, RemoteSession], machines: Sequence[Target]
-    ) -> dict[str, list[object]]:
+    def _ask(self, sessions: Sessions, names: Collection[str]) -> Reports:
         """Return the next answer of each machine, omitting machines whose probe is not running."""
         answers = {}
 
         def ask(machine: Target) -> None:
-            with contextlib.suppress(HostError, ValueError):
-                answer = json_text.parse(sessions[machine.name].ask(timeout_s=COMMAND_TIMEOUT_S))
-                if isinstance(answer, list):
-                    answers[machine.name] = answer
+            with contextlib.suppress(HostError):
+                answers[machine.name] = sessions[machine.name].ask(timeout_s=COMMAND_TIMEOUT_S)
 
-        in_parallel(ask, machines)
+        in_parallel(ask, [each for each in self.machines if each.name in names])
         return answers
 
-    def _can_judge(
-        self, route: ProbeRoute, listening: Mapping[str, list[object]], answers: Collection[str]
-    ) -> bool:
+    def _can_judge(self, route: ProbeRoute, answers: Reports) -> bool:
         """Whether a missing packet proves that the route is blocked."""
         sender, receiver = route.sender.name, route.receiver.name
         if receiver in self.filtered or sender not in answers or receiver not in answers:
             return False
-        return receiver in self.nodes or str(route.port) in listening[receiver]
+        return receiver in self.nodes or str(route.port) in answers[receiver].listening
 
     def _refusal(self, blocked: Sequence[ProbeRoute]) -> Iterator[str]:
         yield "nothing was installed, because the machines do not reach each other:"
@@ -223,29 +205,35 @@ class Probe:
         )
 
 
-def _size_refusal(paths: Sequence[NarrowPath]) -> Iterator[Line]:
+def _size_refusal(losses: Sequence[Loss]) -> Iterator[Line]:
     yield "nothing was installed, because the network between the machines drops large packets:"
-    for path in paths[:MAX_LINES]:
+    for sender, receiver, path in losses[:MAX_LINES]:
         yield (
-            f"  {path.sender.name} sends packets of {path.full_bytes} bytes to "
-            f"{path.receiver.name}, and the largest that arrives has {path.largest_bytes}"
+            f"  {sender.name} sends packets of {path.full_bytes} bytes to "
+            f"{receiver.name}, and the largest that arrives has {path.largest_bytes}"
         )
-    if len(paths) > MAX_LINES:
-        yield f"  and likewise between {len(paths) - MAX_LINES} more pairs"
-    mtu = min(path.largest_bytes for path in paths)
+    if len(losses) > MAX_LINES:
+        yield f"  and likewise between {len(losses) - MAX_LINES} more pairs"
+    mtu = min(path.largest_bytes for _, _, path in losses)
     yield f"Raise the MTU of that network, or lower the machines' MTU to {mtu}:"
-    for sender, interface in dict.fromkeys((path.sender, path.interface) for path in paths):
+    for sender, interface in dict.fromkeys((each, path.interface) for each, _, path in losses):
         command = shell_command("ip", "link", "set", "dev", interface or "NAME", "mtu", mtu)
         yield Fix(sender.login.command_line(command))
     yield "Set it in their network configuration too, so that it survives a reboot."
     yield "Then run this again."
 
 
-def _has_passed(route: ProbeRoute, answers: Mapping[str, list[object]]) -> bool:
+def _has_passed(route: ProbeRoute, answers: Reports) -> bool:
     witness, other = route.sender, route.receiver
     if route.port.protocol == "udp":
         witness, other = other, witness
-    return f"{route.port}/{other.address}" in answers.get(witness.name, ())
+    report = answers.get(witness.name)
+    return report is not None and f"{route.port}/{other.address}" in report.working
+
+
+def _is_plausible(path: NarrowPath) -> bool:
+    has_sizes = all(100 <= size < 100_000 for size in (path.full_bytes, path.largest_bytes))
+    return has_sizes and re.fullmatch("[!-~]{0,15}", path.interface) is not None
 
 
 def _describe(ports: Iterable[ProbePort]) -> str:

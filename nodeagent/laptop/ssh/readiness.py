@@ -20,12 +20,14 @@ from nodeagent.laptop.ssh.parallel import (
     RETRY_S,
     in_parallel,
 )
+from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine import polling
-from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.protocols import Clock
+from nodeagent.machine.ssh.remote_node import CallFailed
+from nodeagent.machine.ssh.remote_programs import run_nodeagent
 from nodeagent.shared.reports.node_status import describe_step
 
 PROGRESS_INTERVAL_S = 5.0  # the minimum between two reports about a node that is not ready
-STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
 
 
 @frozen_dataclass
@@ -85,7 +87,7 @@ class NotReady(HostError):
 class StatusWatcher:
     """Follows the status of nodes; `say` prints a line of progress."""
 
-    shell: RemoteShell
+    shell: CheckedShell
     clock: Clock
     say: Say
     #: Rewrites a node's status message for display on the user's computer.
@@ -134,10 +136,11 @@ class StatusWatcher:
 
     def read_status(self, target: Target, wait_s: float = 1.0) -> NodeStatus:
         """Return the status when the node is ready or after `wait_s`; errors are its message."""
+        words = ("status", "--json", "--wait", "--timeout", f"{wait_s:.1f}")
         try:
-            answer = self.shell.call(
-                target.ssh, STATUS_SCRIPT, f"{wait_s:.1f}", timeout_s=READY_TIMEOUT_S
-            )
+            answer = self.shell.node(target, timeout_s=READY_TIMEOUT_S).call(run_nodeagent, words)
+        except CallFailed as error:
+            return NodeStatus(message=error.cause)
         except LoginError as error:  # it may be rebooting for the kernel's options
             self.clock.wait(RETRY_S)
             return NodeStatus(message=error.cause)

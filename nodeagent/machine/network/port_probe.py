@@ -1,30 +1,16 @@
 """Sends real packets to other machines' ports, and reports which have arrived.
 
-It runs on all machines at once, as `python3 -c SOURCE ADDRESS PORTS ENDPOINTS MEASURED`, so it
-needs only the standard library. A port is written `tcp/8300`, and an endpoint
-`tcp/8300/192.0.2.11`.
-
-A refused connection shows nothing, because a firewall can refuse too. So each machine listens on
-its ports, until its standard input ends. The receiver reports on UDP, because VXLAN sends no
-replies, and a firewall that allows VXLAN need not allow replies.
-
-For each line `?` on standard input, it prints a line of JSON. The first line lists the ports that
-it listens on. For each later `?`, it sends the packets again, and lists all endpoints that are
-known to work: for TCP with the receiver's address, and for UDP with the sender's.
-
-MEASURED are those TCP endpoints that also get a packet of full size. If that is lost, the list has
-`lost/PEER/FULL/LARGEST/INTERFACE`. `diagnose` uses the same `find_size_limit`.
+A port is written `tcp/8300`, and an endpoint `tcp/8300/192.0.2.11`. This needs only the standard
+library, because laptop/ssh/probe_on_node.py uses it before anything is installed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import re
 import select
 import selectors
-import signal
 import socket
 import struct
 import subprocess
@@ -36,7 +22,6 @@ from functools import partial
 from typing import NamedTuple
 
 CONNECT_TIMEOUT_S = 2.5  # Linux sends a second SYN after one second
-IDLE_TIMEOUT_S = 60  # without input for this long, the caller is assumed to be gone
 BACKLOG = 1024  # the kernel completes this many connections; `accept` is never called
 PAYLOAD = b"nodeagent probe"
 
@@ -191,38 +176,3 @@ def _interface_to(peer: str, address: str) -> str:
     except (OSError, subprocess.TimeoutExpired):
         return ""
     return "".join(re.findall(r" dev (\S+)", route.stdout)[:1])
-
-
-def measure(address: str, endpoints: set[str]) -> set[str]:
-    """Return an entry `lost/…` for each of these TCP endpoints that large packets do not reach."""
-
-    def describe(endpoint: str) -> str:
-        _, port, peer = endpoint.split("/")
-        limit = find_size_limit(address, peer, int(port))
-        return "/".join(map(str, ("lost", peer, *limit))) if limit else ""
-
-    with ThreadPoolExecutor(len(endpoints) or 1) as pool:
-        return set(filter(None, pool.map(describe, endpoints)))
-
-
-def main(address: str, ports: str, endpoints: str, measured: str) -> None:
-    listeners = listen(address, ports.split())
-    working: set[str] = set()
-    is_first = True
-    signal.alarm(IDLE_TIMEOUT_S)
-    for line in sys.stdin:
-        signal.alarm(IDLE_TIMEOUT_S)
-        if line != "?\n":
-            continue
-        if not is_first:
-            # The UDP entries describe other senders, so UDP packets are always sent.
-            done = {each for each in working if each.startswith("tcp")}
-            connected = send(address, set(endpoints.split()) - done)
-            working |= connected | measure(address, connected & set(measured.split()))
-            working |= received(listeners)
-        print(json.dumps(sorted(listeners if is_first else working)), flush=True)
-        is_first = False
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

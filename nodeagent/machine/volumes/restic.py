@@ -6,9 +6,7 @@ All versions from 0.11, which Debian 11 ships, are supported.
 from __future__ import annotations
 
 import contextlib
-import inspect
 import json
-import os
 import platform
 import re
 import secrets
@@ -28,8 +26,6 @@ from nodeagent.core.json_records import JsonView, attribute, number, text, texts
 from nodeagent.core.quantities import DAY_S, MINUTE_S, version_numbers
 from nodeagent.core.redaction import REDACTED, is_secret_name, redact
 from nodeagent.machine.docker.timestamps import read_time
-from nodeagent.machine.linux.apt import LOCK_TIMEOUT_S, TIMEOUT_S
-from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.volumes import restic_process
 
 COMMAND_TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat what this one has sent
@@ -261,7 +257,7 @@ class Restic:
         if self.is_read_only and not is_reading:
             raise HostError("run", name, "a rehearsal writes nothing to the storage")
         outcome = self.run_process(self._prepare(arguments, directory, timeout_s), output)
-        code, cause = outcome["exit_code"], self._cause(outcome["errors"])
+        code, cause = outcome.exit_code, self._cause(outcome.errors)
         if code is None:
             raise HostError("run", name, f"no end within {timeout_s:g} s; {cause}".rstrip("; "))
         if code in allowed_codes:
@@ -288,14 +284,14 @@ class Restic:
         if self.scratch:
             environment["TMPDIR"] = str(self.scratch)
         cache = f"--cache-dir={self.cache}" if self.cache else "--no-cache"
-        return {
-            "command": ["restic", cache, *_sftp_options(self.address, file_paths), *arguments],
-            "environment": environment,
-            "directory": str(directory),
-            "timeout_s": timeout_s,
-            "files_directory": files_directory,
-            "files": {name: self.files[file] for file, name in names.items()},
-        }
+        return restic_process.Call(
+            command=["restic", cache, *_sftp_options(self.address, file_paths), *arguments],
+            environment=environment,
+            directory=str(directory),
+            timeout_s=timeout_s,
+            files_directory=files_directory,
+            files={name: self.files[file] for file, name in names.items()},
+        )
 
     def _cause(self, errors: str) -> str:
         """Return the lines that say why restic has failed, without the credentials."""
@@ -365,60 +361,3 @@ def _sftp_options(address: str, file_paths: Mapping[str, str]) -> list[str]:
         destination = address.split(":")[1]
     command = shlex.join(["ssh", *ssh_options, destination, "-s", "sftp"])
     return [f"--option=sftp.command={command}"]
-
-
-# -- restic over SSH
-
-MAX_OUTCOME_BYTES = 1 << 16
-# Its arguments are PROGRAM=PACKAGE. On a new machine, cloud-init may still be using apt.
-_INSTALL_SCRIPT = f"""
-for each; do command -v "${{each%=*}}" >/dev/null || missing="$missing ${{each#*=}}"; done
-[ "$missing" ] || exit 0
-! [ -e {paths.CLOUD_INIT_ENABLED} ] || cloud-init status --wait >/dev/null
-export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-apt-get -qq update >/dev/null
-apt-get -qq -o DPkg::Lock::Timeout={LOCK_TIMEOUT_S} install --no-install-recommends \\
-    --no-remove $missing >/dev/null && echo $missing
-"""
-# The outcome follows restic's output, on a line of its own.
-_MAIN = """
-import json, sys
-outcome = run(json.loads({call!r}), sys.stdout.buffer)
-outcome["errors"] = outcome["errors"][-4000:]
-print("\\n" + json.dumps(outcome), end="")
-"""
-
-
-class _Outcome(JsonView):
-    exit_code = number("exit_code", -1)
-    errors = text("errors")
-
-
-@frozen_dataclass
-class RemoteRestic:
-    """Runs restic on the machine with this SSH login, so that your computer does not need it."""
-
-    shell: RemoteShell
-    login: str
-
-    def install(self, packages: Mapping[str, str]) -> list[str]:
-        """Install the packages whose programs, the keys, are missing; return those packages."""
-        pairs = [f"{program}={package}" for program, package in packages.items()]
-        return self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S).split()
-
-    def run(self, call: restic_process.Call, output: IO[bytes]) -> restic_process.ResticOutcome:
-        """Like `restic_process.run`, but over SSH; raises HostError. No argument has a secret."""
-        script = inspect.getsource(restic_process) + _MAIN.format(call=json.dumps(call))
-        with tempfile.TemporaryFile() as source:
-            source.write(script.encode())
-            source.seek(0)
-            self.shell.attach(self.login, "exec python3 -", output=output, stdin=source)
-        start = output.seek(max(output.seek(0, os.SEEK_END) - MAX_OUTCOME_BYTES, 0))
-        before, _, last_line = output.read().rpartition(b"\n")
-        output.truncate(start + len(before))
-        try:
-            outcome = _Outcome(json_text.parse(last_line))
-        except ValueError as error:
-            raise HostError("run restic on", self.login, "unclear answer") from error
-        exit_code = None if outcome.data.get("exit_code", 1) is None else outcome.exit_code
-        return {"exit_code": exit_code, "errors": outcome.errors}

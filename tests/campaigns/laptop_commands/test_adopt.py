@@ -64,10 +64,21 @@ def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path:
 
 
 #: Stands before ssh. Of each command that changes something or waits, it kills the caller once
-#: before it and once after. The first installation on a machine ends when its files are there.
+#: before it and once after; of a call that waits, once as it is sent. The first installation on a
+#: machine ends when its files are there.
 KILLER = r"""#!/bin/bash
-case "$*" in *"tar -x"*|*"sha256sum --check"*|*"user-data --role"*) ;;
-*"status --json --wait"*" 5.0") ;; # not the reads of 0.1 s beside an installation
+kill_at_calls() { # not at the reads of 0.1 s beside an installation
+    while IFS= read -r request; do
+        if [[ ${request:0:300} =~ \"(--role|--timeout)\",\ \"(server|worker|5\.0)\" ]]; then
+            what=$(echo "$1 $BASH_REMATCH" | sed -E 's/ControlPath=\S+//' | md5sum | cut -c-9)
+            grep -qaw adopt /proc/$PPID/cmdline || exit
+            mkdir "$(dirname "$0")/../killed/$what" && kill -9 $PPID && exit
+        fi
+        printf '%s\n' "$request"
+    done
+}
+case "$*" in *"tar -x"*|*"sha256sum --check"*) ;;
+*"python3 -ISc"*) exec "$0.real" "$@" < <(exec 2>/dev/null; kill_at_calls "$*") ;;
 *) exec "$0.real" "$@" ;; esac
 grep -qaw adopt /proc/$PPID/cmdline || exit # another call has just killed the caller
 what=$(echo "$*" | sed -E 's/ControlPath=\S+//; s/ .?[0-9]+.?$//' | md5sum | cut -c-9)

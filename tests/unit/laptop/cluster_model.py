@@ -18,10 +18,11 @@ from typing import Any
 from nodeagent.agent.steps.disruption import take_lock
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import SpecError
+from nodeagent.laptop.bootstrap.on_node import Facts
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.shell import MachineIdentity
-from nodeagent.machine.model import ABSENT, Entry, Op
+from nodeagent.machine.model import ABSENT, Entry, Interface, Op
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.drain_records import MANUAL, UPDATE, Cordon
 from nodeagent.shared.records.kv_keys import keys_of
@@ -128,13 +129,9 @@ class Node:
             MachineIdentity(self.hostname, (self.address,), self.spec, record, own)
         )
 
-    def facts(self) -> str:
-        """Return what `bootstrap` asks for."""
-        return json.dumps(
-            {"hostname": self.hostname, "interfaces": [["eth0", f"{self.address}/16"]]}
-            | {"private_address": "", "processor": "x86_64", "python": [3, 12], "linux": [6, 1]}
-            | {"can_have_nft": True, "baked": "", "spec": self.spec}
-        )
+    def facts(self) -> Facts:
+        interfaces = (Interface("eth0", f"{self.address}/16"),)
+        return Facts(interfaces, "", "x86_64", (3, 12), (6, 1), True, self.hostname, "", self.spec)
 
     def swarm_node(self) -> dict[str, Any]:
         """Return its entry of `GET /nodes`."""

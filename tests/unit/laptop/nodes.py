@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import io
+import itertools
 import json
 import tarfile
 from collections.abc import Callable
@@ -19,17 +20,16 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
 from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
-from nodeagent.laptop.bootstrap import containers, machine_facts
-from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock, serial
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import consul, installer, node_state, probe, readiness
+from nodeagent.laptop.ssh import consul, installer, node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.laptop.ssh.probe_on_node import ProbeReport
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op
 from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -103,7 +103,7 @@ class Shell(FakeSsh):
     reboots: list[tuple[str, str]] = field(default_factory=list)  # each with who had drained it
     switches: list[tuple[str, str]] = field(default_factory=list)  # of Docker's packages, likewise
     failing: set[tuple[str, str]] = field(default_factory=set)  # machines, with a switch's script
-    user_data_from: set[str] = field(default_factory=set)
+    user_data_from: list[str] = field(default_factory=list)
     stops_tasks_with: str = "never"  # no service has a task while a spec has this
 
     @property
@@ -140,7 +140,29 @@ class Shell(FakeSsh):
     def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
         raise AssertionError((machine, script, arguments, has_terminal))
 
+    def machine_facts(self, node):
+        return node.facts()
+
+    def probe(self, *_arguments):
+        return itertools.repeat(ProbeReport([], [], []))  # so all ports are unknown
+
+    def has_upload(self, *_arguments):
+        return False
+
+    def read_secrets(self, node):
+        return node.secrets
+
+    def node_status(self, node):
+        return node.status
+
     def run_nodeagent(self, node, words, _stdin=b""):
+        if words[0] == "user-data":
+            self.user_data_from.append(node.hostname)
+            return RemoteResult(0, user_data(node.spec, words[-1], node.secrets), "")
+        if words[0] in ("self-test", "try-storage"):
+            return RemoteResult(0, "{}", "")
+        if words[0] == "status" and "--wait" in words:
+            return RemoteResult(0, self.node_status(node), "")
         if words[0] == "status":
             return RemoteResult(0, self.model.cluster_status(), "")
         self.begin_change(node, words[0])
@@ -171,8 +193,6 @@ class Shell(FakeSsh):
 
     def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
         node = self._log_in(machine, script)
-        if script == probe.SCRIPT:
-            return LockSession(node, "[]")  # it listens on no port, so all of them are unknown
         assert script == lock.LOCK_SCRIPT
         _, name, again, _ = arguments
         if node.lock_session is not None or (again and node.lock_file not in ("", name)):
@@ -209,22 +229,12 @@ class Shell(FakeSsh):
         return node
 
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
-        if script.startswith("nodeagent user-data"):
-            self.user_data_from.add(node.hostname)
-            role: Role = "server" if "server" in arguments else "worker"
-            return user_data(node.spec, role, node.secrets)
-        if script.startswith("sha256sum"):
-            return ""
         answers: dict[str, Callable[[], str]] = {
-            machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
             SWARM_SCRIPT: lambda: self._swarm_listing(node),
             consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
-            renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
-            readiness.STATUS_SCRIPT: lambda: node.status,
-            containers.SELF_TEST_SCRIPT: lambda: "{}",
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
         }

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import io
 import json
-import re
 import tarfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
-from typing import IO, Any
+from typing import Any
 
 import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
 from nodeagent.laptop import user_data
-from nodeagent.laptop.bootstrap import containers, start_over
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
-from nodeagent.laptop.ssh import consul, installer, probe, readiness
-from nodeagent.machine.protocols import RemoteSession
+from nodeagent.laptop.ssh import consul, installer
+from nodeagent.laptop.ssh.probe_on_node import ProbeReport
+from nodeagent.machine.model import Interface
+from nodeagent.machine.ssh.call_server import OLD_PYTHON_EXIT_CODE
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.restore_source import RestoreSource
@@ -35,6 +35,7 @@ from tests.unit.laptop.fake_ssh import FakeSsh
 
 LIST = "server1 203.0.113.1 10.0.0.1\nworker1 203.0.113.2 10.0.0.2\n"
 PROGRAM = "a release"
+SCRIPT_NAMES = {installer.UPLOAD_SCRIPT: "upload", installer.INSTALL_SCRIPT: "install"}
 OWNERS_FILE = Path("demo/cluster.yaml")
 
 
@@ -53,6 +54,8 @@ class Remote:
     install_error: str = ""
     closed_ports: set[str] = field(default_factory=set)  # by a firewall, such as tcp/8300
     containers: dict[str, str] = field(default_factory=dict)  # the owner's, with their states
+    before_facts: Callable[[], None] = lambda: None
+    after_restart: Callable[[], None] = lambda: None  # of its Docker
 
     @property
     def secrets(self) -> str:
@@ -60,37 +63,6 @@ class Remote:
 
     def edit_spec(self, **keys: object) -> None:
         self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
-
-
-@dataclass
-class ProbeSession:
-    """Answers as machine/network/port_probe.py does; ssh/ has a test of the real one."""
-
-    shell: FakeShell
-    remote: Remote
-    address: str
-    ports: list[str]
-    endpoints: list[str]
-    rounds: int = 0
-
-    def ask(self, *, timeout_s: float) -> str:
-        assert timeout_s > 0
-        self.rounds += 1
-        if self.rounds == 1:
-            return json.dumps(self.ports)
-        working: list[str] = []
-        for other in list(self.shell.probes):
-            for port in other.ports if other.ports else ["tcp/8310"]:
-                is_open = port not in other.remote.closed_ports
-                if port.startswith("tcp") and is_open:
-                    working += {f"{port}/{other.address}"} & set(self.endpoints)
-            for port in set(self.ports) - self.remote.closed_ports:
-                is_sent = f"{port}/{self.address}" in other.endpoints and self.rounds > 2
-                working += [f"{port}/{other.address}"] * (port.startswith("udp") and is_sent)
-        return json.dumps(working)
-
-    def close(self) -> None:
-        self.shell.probes.remove(self)
 
 
 @dataclass
@@ -102,18 +74,18 @@ class FakeShell(FakeSsh):
     user_data: str = ""  # in place of a right one
     commands: list[tuple[str, str]] = field(default_factory=list)
     probed: list[str] = field(default_factory=list)
-    probes: list[ProbeSession] = field(default_factory=list)  # that run now
+    probes: dict[str, tuple] = field(default_factory=dict)  # the arguments of those that run now
 
     def known_host_key(self, machine: str) -> str:
         return self.remotes[machine].key
 
-    def replace_host_key(self, machine: str) -> list[str]:
-        raise AssertionError(machine)
+    def run_call(self, machine, call, *, timeout_s):
+        major, minor = self.remotes[machine].about.get("python", (3, 12))
+        if minor < 10:
+            return RemoteResult(OLD_PYTHON_EXIT_CODE, "", f"{major} {minor}")
+        return super().run_call(machine, call, timeout_s=timeout_s)
 
-    def forget_host_key(self, machine: str) -> None:
-        raise AssertionError(machine)
-
-    def log_in(self, machine, _call):
+    def log_in(self, machine, call):
         remote = self.remotes[machine]
         if remote.has_another_key:
             raise HostKeyMismatch(machine, "SHA256:new", f"ssh-keygen -R {machine}")
@@ -123,56 +95,65 @@ class FakeShell(FakeSsh):
             remote.refuses -= 1
             raise LoginError("log in to", machine, remote.login_error)
         remote.key = f"ED25519 of {machine}"
+        self.commands.append((machine, call.function.__name__))
         return machine
 
     def identity(self, machine):
         remote = self.remotes[machine]
         return json.loads(_identity(_droplet(machine) | remote.about, remote.secrets))
 
-    def run(
-        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        assert timeout_s > 0
-        remote = self.remotes[self.log_in(machine, None)]
-        word = command.split()[0]
-        self.commands.append((machine, word))
-        if re.search(rb"json.dumps\(\w*container", stdin):
-            return json.dumps(remote.containers)
-        if word == "python3":
-            return json.dumps(_droplet(machine) | remote.about)
-        if command == installer.INSTALL_SCRIPT:
-            with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
-                for entry in archive:
-                    file = archive.extractfile(entry)
-                    assert file is not None
-                    remote.installed[f"/{entry.name}"] = file.read().decode()
-            remote.about.setdefault(
-                "spec", remote.installed.get(f"{paths.USER_DATA_FILES}/node.yaml")
-            )
-        if command.startswith("nodeagent user-data"):
-            return self.user_data or _user_data(
-                remote, "server" if "server" in arguments else "worker"
-            )
-        return ""
+    def machine_facts(self, machine):
+        self.remotes[machine].before_facts()
+        facts = _droplet(machine) | self.remotes[machine].about
+        return facts | {"interfaces": [Interface(*each) for each in facts["interfaces"]]}
 
-    def call(
-        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> RemoteResult:
-        self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
+    def start_containers(self, machine):
+        return self.remotes[machine].containers
+
+    container_states = start_containers
+
+    def control_agent(self, *_arguments):
+        pass
+
+    record_containers = forget_containers = control_agent
+
+    def find_blocked(self, machine, *_arguments):
+        return self.remotes[machine].about
+
+    def has_upload(self, *_arguments):
+        return False
+
+    def reset_keeping_downloads(self, machine):
         remote = self.remotes[machine]
-        if command == installer.INSTALL_SCRIPT:
-            return RemoteResult(int(bool(remote.install_error)), "", remote.install_error)
-        if command == start_over.RESET_SCRIPT:
-            del remote.about["spec"]
-            remote.waits_for.clear()
-            return RemoteResult(0, "", "")
-        if command == containers.SELF_TEST_SCRIPT:
-            return remote.self_test
-        if stdin.decode() == consul.SCRIPT:  # no key exists
+        del remote.about["spec"]
+        remote.waits_for.clear()
+        remote.after_restart()
+        return RemoteResult(0, "", "")
+
+    def call(self, machine, script, *_arguments, stdin, timeout_s):
+        assert timeout_s > 0
+        if stdin == consul.SCRIPT.encode():  # no key exists
             return RemoteResult(0, json.dumps({"status": 200, "body": '{"Results": null}'}), "")
-        assert command == readiness.STATUS_SCRIPT
-        waits = remote.waits_for
-        message = waits.pop(0) if waits else "ready"
+        remote = self.remotes[machine]
+        self.commands.append((machine, SCRIPT_NAMES[script]))
+        if script == installer.UPLOAD_SCRIPT:
+            return RemoteResult(0, "", "")
+        with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
+            for entry in archive:
+                remote.installed[f"/{entry.name}"] = archive.extractfile(entry).read().decode()
+        remote.about.setdefault("spec", remote.installed.get(f"{paths.USER_DATA_FILES}/node.yaml"))
+        remote.after_restart()
+        return RemoteResult(int(bool(remote.install_error)), "", remote.install_error)
+
+    def run_nodeagent(self, machine, words, _stdin):
+        remote = self.remotes[machine]
+        match words:
+            case "user-data", "--role", role:
+                return RemoteResult(0, self.user_data or _user_data(remote, role), "")
+            case "self-test", "--json":
+                return remote.self_test
+        assert words[0] == "status"
+        message = remote.waits_for.pop(0) if remote.waits_for else "ready"
         state, _, step = message.partition(":")[0].partition(" at ")
         if state == "ready":
             remote.about["is_unused"] = False
@@ -180,27 +161,29 @@ class FakeShell(FakeSsh):
         steps = {"step": step, "steps": {step: {"state": state}}, "is_running": True}
         return RemoteResult(0, json.dumps(status | steps), "")
 
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
-        raise AssertionError((machine, script, arguments, has_terminal))
+    def probe(self, machine, address, ports, endpoints, _measured):
+        """ssh/test_probe.py has the real function."""
+        self.probes[machine] = (address, ports, endpoints)
+        try:
+            yield ProbeReport(ports, [], [])
+            yield ProbeReport(ports, self._working(machine, is_udp_sent=False), [])
+            while True:
+                yield ProbeReport(ports, self._working(machine, is_udp_sent=True), [])
+        finally:
+            del self.probes[machine]
 
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        raise AssertionError((machine, script, arguments, output, stdin))
-
-    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        assert script == probe.SCRIPT
-        _, address, ports, endpoints, _measured = arguments
-        session = ProbeSession(
-            self, self.remotes[machine], address, ports.split(), endpoints.split()
-        )
-        self.probes.append(session)
-        return session
+    def _working(self, machine, *, is_udp_sent):
+        address, ports, endpoints = self.probes[machine]
+        open_ports = set(ports) - self.remotes[machine].closed_ports
+        working = []
+        for other, (peer, its_ports, its_endpoints) in self.probes.items():
+            for port in set(its_ports or ["tcp/8310"]) - self.remotes[other].closed_ports:
+                if port.startswith("tcp") and f"{port}/{peer}" in endpoints:
+                    working.append(f"{port}/{peer}")
+            for port in open_ports if is_udp_sent else ():
+                if port.startswith("udp") and f"{port}/{address}" in its_endpoints:
+                    working.append(f"{port}/{peer}")
+        return working
 
     def is_port_reachable(self, machine: str, port: int) -> bool:
         assert port == 2377
@@ -216,7 +199,7 @@ def _droplet(machine: str) -> dict[str, object]:
         "hostname": "server1" if number == "1" else f"worker{int(number) - 1}",
         "interfaces": [["eth0", f"203.0.113.{number}/24"], ["eth1", f"10.0.0.{number}/16"]],
         "private_address": f"10.0.0.{number}",
-        **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
+        **{"processor": "x86_64", "python": [3, 12], "linux": [6, 1], "can_have_nft": True},
         **{"baked": "", "spec": "", "is_unused": True, "has_wireguard": True},
     }
 
@@ -280,13 +263,16 @@ class Rig:
     def directory(self) -> ClusterDirectory:
         return ClusterDirectory(Path(self.path), self.files)
 
+    @property
+    def bootstrap(self) -> Bootstrap:
+        web = FakeWeb(self.files, {self.program: PROGRAM})
+        return Bootstrap(self.directory, self.shell, web, PKI, FakeClock(), self.said.append)
+
     def run(self, text: str | None = None, *, is_plan: bool = False) -> bool:
         self.text = self.text if text is None else text
-        web = FakeWeb(self.files, {self.program: PROGRAM})
-        work = Bootstrap(self.directory, self.shell, web, PKI, FakeClock(), self.said.append)
         parse = machine_list.parse_lines if self.directory.machines() else machine_list.parse
         targets = parse(self.text, self.servers)
-        return work.run(
+        return self.bootstrap.run(
             BootstrapRequest(
                 "demo",
                 targets,

@@ -6,11 +6,9 @@ The laptop's code is real down to the shell. The storage answers restic's readin
 
 from __future__ import annotations
 
-import ast
 import functools
 import hashlib
 import json
-import re
 import tempfile
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,9 +19,9 @@ import pytest
 from nodeagent.agent.operations.restore import waiting
 from nodeagent.core.errors import NodeagentError
 from nodeagent.core.quantities import DAY_S, exact_time
-from nodeagent.laptop import restic_credentials
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.volumes import remote_restic
 from nodeagent.shared.backups import backup_names, contents, storage
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.shared.records.volume_records import VolumeBackup
@@ -73,7 +71,8 @@ class Site:
         self.words = ["--machines", "new.txt", "--yes"]
         self._call_others, self._become_others = laptop.shell.call, laptop.shell.become
         patch(laptop.shell, "call", self._call)
-        patch(laptop.shell, "attach", self._attach, raising=False)
+        patch(laptop.shell, "run_on_pipe", self._run_restic, raising=False)
+        patch(laptop.shell, "print_uploaded_backup", _uploaded_backup, raising=False)
         patch(laptop.shell, "become", self._become)
         patch("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: laptop.shell)
         patch("nodeagent.machine.linux.files.LocalFiles", lambda: laptop.directory.files)
@@ -84,9 +83,7 @@ class Site:
         patch("nodeagent.laptop.bootstrap.preflight.release_processor", lambda _: "")
 
     def _call(self, machine: str, script: str, *arguments: str, **options: Any) -> RemoteResult:
-        if script == restic_credentials.TRY_SCRIPT:
-            return RemoteResult(0, "", "")
-        if "restic=restic" not in arguments:
+        if script != remote_restic.INSTALL_SCRIPT:
             return self._call_others(machine, script, *arguments, **options)
         if machine in self.with_restic:
             return RemoteResult(0, "", "")
@@ -94,19 +91,9 @@ class Site:
         self.with_restic.add(machine)
         return RemoteResult(0, "restic\n", "")
 
-    def _attach(self, machine: str, script: str, *arguments: str, **streams: Any) -> int:
-        output = streams["output"]
-        if script == "exec python3 -":
-            assert machine in self.with_restic
-            [text] = re.findall(r"run\(json.loads\((.*)\), sys", streams["stdin"].read().decode())
-            output.write(_restic(json.loads(ast.literal_eval(text))))
-            output.write(b'\n{"exit_code": 0, "errors": ""}')
-            return 0
-        if script.startswith("cat "):
-            files = map(backup_file, (OLDER_AT, NEWEST_AT, OLDER_AT - DAY_S))
-            output.write(next(each for each in files if _digest(each) == arguments[0]))
-            return 0
-        raise AssertionError(script)
+    def _run_restic(self, node, call):
+        assert node.hostname in self.with_restic
+        return RemoteResult(0, _restic(call), '{"exit_code": 0, "errors": ""}')
 
     def _become(self, server, command):
         if command[1] != "wait-for-volumes":
@@ -119,6 +106,11 @@ class Site:
         except NodeagentError as error:
             return RemoteResult(error.exit_code, "\n".join([*lines, f"nodeagent: {error}"]), "")
         return RemoteResult(0, "\n".join(map(str, lines)), "")
+
+
+def _uploaded_backup(_node, sha256, _suffix):
+    files = map(backup_file, (OLDER_AT, NEWEST_AT, OLDER_AT - DAY_S))
+    return RemoteResult(0, next(each for each in files if _digest(each) == sha256), "")
 
 
 def digest_of(taken_at: float) -> str:
@@ -158,18 +150,18 @@ def backup_file(taken_at: float) -> bytes:
         return path.read_bytes()
 
 
-def _restic(call: dict[str, Any]) -> bytes:
+def _restic(call) -> bytes:
     """Return restic's output. A snapshot's id is the digest of the cluster's backup of its time."""
     times = {digest_of(at): at for at in (OLDER_AT, NEWEST_AT)}
-    is_cluster = call["environment"]["RESTIC_REPOSITORY"].endswith("/cluster")
-    match call["command"][2:]:
+    is_cluster = call.environment["RESTIC_REPOSITORY"].endswith("/cluster")
+    match call.command[2:]:
         case "list", "snapshots", *_:
             return "\n".join(times).encode()
         case "snapshots", *_:
             return json.dumps([_snapshot(at, is_cluster) for at in times.values()]).encode()
         case "dump", _, snapshot_id, _:
             return backup_file(times[snapshot_id])
-    raise AssertionError(call["command"])
+    raise AssertionError(call.command)
 
 
 def _snapshot(at: float, is_cluster: bool) -> dict[str, Any]:

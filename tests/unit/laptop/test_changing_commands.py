@@ -25,7 +25,6 @@ import pytest
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
-from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
 from nodeagent.laptop.ssh import consul
@@ -70,46 +69,30 @@ def with_a_longer_list(monkeypatch):
 def with_work_on_the_nodes(monkeypatch):
     """A node does all the work of `adopt --options`, `move`, `backup --now` and `update --now`."""
     laptop = a_cluster(monkeypatch)
-    read, change = laptop.shell._read, laptop.shell._change
 
-    def read_more(node, script, arguments):
-        if script != survey.INSPECT_SCRIPT:
-            return read(node, script, arguments)
-        flags = (
-            "has_ufw",
-            "is_half_installed",
-            "is_snap",
-            "has_autolock",
-            "containers",
-            "services",
-        )
-        return json.dumps(
-            dict.fromkeys(flags, 0)
-            | {"hostname": node.hostname, "node_id": node.hostname, "processor": "x86_64"}
-            | {"python": [3, 12], "addresses": [f"{node.address}/16"], "ports": [2377]}
+    def swarm_member(node):
+        flags = ("has_ufw", "is_half_installed", "is_snap", "has_autolock")
+        return (
+            dict.fromkeys(flags, False)
+            | {"name": node.hostname, "node_id": node.hostname, "processor": "x86_64"}
+            | {"python": [3, 12], "addresses": {node.address: "10.0.0.0/16"}, "ports": [2377]}
             | {"is_node": True, "is_adopted": True, "engine": "26.1.5", "daemon_json": ""}
-            | {"state": "active", "swarm_id": "swarm"}
-            | {"nodes": [laptop[name].swarm_node() for name in NAMES]}
+            | {"state": "active", "swarm_id": "swarm", "containers": 0, "services": 0}
+            | {"node_entries": [laptop[name].swarm_node() for name in NAMES]}
         )
-
-    def change_more(node, script, arguments, stdin):
-        if "--options" not in script:
-            return change(node, script, arguments, stdin)
-        node.reported["has_worked"] = True
-        return 0
 
     def run_more(node, words, _stdin=b"", run=laptop.shell.run_nodeagent):
         if list(words) == ["backup", "--json"]:
             return RemoteResult(0, "{}", "")
-        if {"--now", "move"}.isdisjoint(words):
+        if {"--now", "move", "--options"}.isdisjoint(words):
             return run(node, words)
         laptop.shell.begin_change(node, words[0])
         node.reported["has_worked"] = True
         return RemoteResult(0, "", "")
 
     monkeypatch.setattr(laptop.shell, "run_nodeagent", run_more)
-    monkeypatch.setattr(laptop.shell, "_read", read_more)
-    monkeypatch.setattr(laptop.shell, "_change", change_more)
+    laptop.shell.swarm_member = swarm_member
+    laptop.shell.apply_options = lambda node: run_more(node, ["adopt", "--options"])
     return laptop
 
 

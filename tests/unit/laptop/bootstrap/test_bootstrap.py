@@ -52,7 +52,7 @@ def test_machines_become_a_cluster() -> None:
     assert "cluster_key" not in worker.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
     config = json.loads(worker.installed[f"{paths.USER_DATA_FILES}/bootstrap.json"])
     assert config["servers"] == f"10.0.0.1:{port_numbers.FILES_PORT}"
-    sent = [machine for machine, word in lab.shell.commands if word == "mkdir"]
+    sent = [machine for machine, word in lab.shell.commands if word == "upload"]
     assert sorted(sent) == ["203.0.113.1", "203.0.113.2"], "each gets the program"
     assert "worker1: ready" in lab.said
 
@@ -83,7 +83,7 @@ def test_a_second_bootstrap_adds_new_machines_as_the_cluster_says() -> None:
     lab.shell.commands.clear()
     lab.run(f"{LIST}worker2 203.0.113.3 10.0.0.3\n")
     assert "balance" in spec_of(lab.shell.remotes["203.0.113.3"]), "by the server's user-data"
-    assert "mkdir" not in [word for _, word in lab.shell.commands]
+    assert "upload" not in [word for _, word in lab.shell.commands]
 
 
 def test_a_second_bootstrap_finishes_where_apt_has_failed() -> None:
@@ -92,7 +92,7 @@ def test_a_second_bootstrap_finishes_where_apt_has_failed() -> None:
     lab.shell.remotes["203.0.113.2"].about["lacks_packages"] = True
     lab.shell.commands.clear()
     lab.run()
-    assert [machine for machine, word in lab.shell.commands if word == "!"] == ["203.0.113.2"]
+    assert [machine for machine, word in lab.shell.commands if word == "install"] == ["203.0.113.2"]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_plan_shows_the_machines_and_changes_nothing() -> None:
     assert ["worker1", "203.0.113.2", "10.0.0.2", "worker"] in [
         line.split() for line in "\n".join(lab.said).splitlines()
     ]
-    assert {word for _, word in lab.shell.commands} == {"python3"}
+    assert {word for _, word in lab.shell.commands} == {"identity", "machine_facts", "probe"}
     assert lab.files.names(Path("demo")) == ()
 
 
@@ -138,7 +138,7 @@ def test_a_directory_of_an_earlier_release_is_completed_and_no_node_is_changed()
     lab.write("# Ours.\nports:\n  public: [80]\n")
     lab.shell.commands.clear()
     lab.run()
-    assert "!" not in [word for _, word in lab.shell.commands]
+    assert "install" not in [word for _, word in lab.shell.commands]
     cluster_yaml = lab.directory.cluster_yaml()
     assert cluster_yaml.text.startswith("# Ours.\nports:\n  public: [80]\n  cluster: closed\n")
     assert cluster_yaml.parse({}).join == ("10.0.0.1",)
@@ -272,6 +272,13 @@ def test_what_cannot_become_a_node_is_reported_before_anything_is_done(
     with pytest.raises((RefusedError, HostError), match=expected):
         lab.run()
     assert not lab.shell.remotes["203.0.113.1"].installed
+
+
+def test_an_old_python_is_a_refusal_that_names_the_machine() -> None:
+    lab = rig(worker2=a_machine(python=[3, 9]))
+    with pytest.raises(NodeagentError, match=r"^worker1 has Python 3\.9, and nodeagent") as caught:
+        lab.run()
+    assert caught.value.exit_code == RefusedError.exit_code
 
 
 def a_file_of(text: str) -> Callable[[Rig], None]:

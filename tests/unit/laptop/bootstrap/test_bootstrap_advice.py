@@ -53,7 +53,9 @@ def start_container(lab: Rig, message: str) -> None:
 
 
 def check_self_tests(lab: Rig) -> None:
-    containers.check_self_tests(lab.shell, machine_list.parse_lines(lab.text, lab.servers))
+    containers.check_self_tests(
+        lab.bootstrap.shell, machine_list.parse_lines(lab.text, lab.servers)
+    )
 
 
 def listing(text: str) -> Fault:
@@ -203,7 +205,7 @@ OF_ANOTHER = worker(spec="cluster: other\nrole: worker\n")
 UNCLEAR = listing(LIST.replace("server1", "webserver1").replace("worker1", "manager1"))
 NO_SERVER = listing(LIST.replace("server1", "one"))
 NO_NFT = worker(can_have_nft=False)
-OLD_LINUX = worker(linux=["5", "10"])
+OLD_LINUX = worker(linux=[5, 10])
 NO_WIREGUARD = each(listing(PUBLIC_LIST), worker(has_wireguard=False))
 LEFT_OPEN = each(running_without("ports"), one_more())
 PLAIN_TEXT = each(
@@ -222,6 +224,7 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         then(a_new_worker),
     ),
     "old-python": (worker(python=[3, 9]), "create it from a newer image", then(a_new_worker)),
+    "new-python": (worker(python=[3, 16]), "or an older distribution", then(a_new_worker)),
     "the-snap": (docker(is_snap=True), "snap stop --disable docker &&", then(docker())),
     "no-docker-no-apt": (
         docker(is_installed=False, can_be_installed=False),

@@ -1,13 +1,11 @@
-"""`bootstrap` on a machine with running containers. The scripts' real code gets a simulated Engine.
+"""`bootstrap` on a machine with running containers. The real functions get a simulated Engine.
 
 tests/campaigns/installation/test_own_containers.py does the same with Docker.
 """
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +13,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NotConfirmed, RefusedError
-from nodeagent.laptop.bootstrap import on_node, own_containers, start_over
-from nodeagent.laptop.ssh import installer
+from nodeagent.laptop.bootstrap import on_node
 from nodeagent.machine.docker.engine_requests import EngineRefusal
 from nodeagent.machine.terminal import confirm
 from tests.unit.laptop.bootstrap.test_start_over import write_line
@@ -24,7 +21,6 @@ from tests.unit.laptop.nodes import Killed
 from tests.unit.laptop.remotes import rig
 
 WORKER = "203.0.113.2"
-REAL_RECORD = str(paths.STOPPED_CONTAINERS)
 
 
 class Site:
@@ -39,8 +35,13 @@ class Site:
         self.needs: dict[str, str] = {}  # the container whose network another one shares
         self.is_killed_at_restart = False
         self.record = record
-        self._run = self.lab.shell.run
-        monkeypatch.setattr(self.lab.shell, "run", self._run_script)
+        shell = self.lab.shell
+        shell.record_containers = lambda _machine: on_node.record_containers()
+        shell.forget_containers = lambda _machine: on_node.forget_containers()
+        shell.start_containers = lambda _machine: on_node.start_containers()
+        shell.container_states = lambda _machine: on_node.container_states()
+        self.worker.before_facts = lambda: self.worker.about.update(docker=on_node._docker())
+        self.worker.after_restart = self._restart
         monkeypatch.setattr(paths, "STOPPED_CONTAINERS", record)
         monkeypatch.setattr(on_node, "ask_engine", self._answer)
         monkeypatch.setattr(on_node, "ask_running_engine", lambda _path: self._info())
@@ -68,22 +69,11 @@ class Site:
         options = {"AutoRemove": name in self.auto_removed}
         return {"Id": name, "Name": f"/{name}", "State": state, "HostConfig": options}
 
-    def _run_script(self, machine: str, command: str, *arguments: str, **options: Any) -> str:
-        if machine == WORKER:
-            self.worker.about["docker"] = on_node._docker()
-            call = re.search(rb"json.dumps\((\w*container\w*)\(", options.get("stdin", b""))
-            if call:
-                return json.dumps(getattr(on_node, call[1].decode())())
-            if command in (own_containers.RECORD_SCRIPT, own_containers.FORGET_SCRIPT):
-                script = command.replace(REAL_RECORD, str(self.record))
-                subprocess.run(["sh", "-c", script, "sh", *arguments], check=True)
-        output = self._run(machine, command, *arguments, **options)
-        if machine == WORKER and command in (installer.INSTALL_SCRIPT, start_over.RESET_SCRIPT):
-            self.states = dict.fromkeys(self.states, "exited")
-            if self.is_killed_at_restart:
-                self.is_killed_at_restart = False
-                raise Killed
-        return output
+    def _restart(self) -> None:
+        self.states = dict.fromkeys(self.states, "exited")
+        if self.is_killed_at_restart:
+            self.is_killed_at_restart = False
+            raise Killed
 
 
 @pytest.fixture

@@ -34,8 +34,7 @@ def write_line(lab: Rig, line: str) -> None:
 
 
 def resets(lab: Rig) -> list[str]:
-    first_word = start_over.RESET_SCRIPT.split()[0]
-    return sorted(machine for machine, word in lab.shell.commands if word == first_word)
+    return sorted(each for each, name in lab.shell.commands if name == "reset_keeping_downloads")
 
 
 def test_the_printed_line_is_written_and_all_machines_start_over_with_it() -> None:
@@ -102,18 +101,13 @@ def test_nothing_starts_over_that_may_have_something_to_lose(reason: Callable[[R
 def test_a_swarm_that_forms_before_the_agents_stop_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, _ = failed()
     write_line(lab, "  image: hashicorp/consul:1.20")
-    run = lab.shell.run
     told: list[str] = []
 
-    def joining(
-        machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        if command == start_over.AGENT_SCRIPT:
-            told.extend(arguments)
-            lab.shell.remotes[SERVER].about["is_unused"] = False
-        return run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
+    def joining(_machine, command):
+        told.append(command)
+        lab.shell.remotes[SERVER].about["is_unused"] = False
 
-    monkeypatch.setattr(lab.shell, "run", joining)
+    monkeypatch.setattr(lab.shell, "control_agent", joining)
     with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
         lab.run()
     assert (told, resets(lab)) == (["stop", "stop", "start", "start"], [])
@@ -131,7 +125,7 @@ def test_machines_that_do_not_reach_each_other_are_not_reset() -> None:
 def test_the_agents_start_again_if_the_last_inspection_fails() -> None:
     told: list[str] = []
     inspector = Mock()
-    inspector.shell.run = lambda _machine, _script, command, **_: told.append(command)
+    inspector.shell.node().call = lambda _function, command: told.append(command)
     inspector.inspect_all.side_effect = HostError("log in to", "worker1", "timeout")
     with pytest.raises(HostError):
         start_over.reset_nodes(inspector, [Mock()])

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -30,18 +30,19 @@ def directory_with(text: str | None) -> ClusterDirectory:
 
 
 def save(directory: ClusterDirectory, on_machine: str = KEYS, role: Role = "server") -> list[str]:
-    shell: Any = SimpleNamespace(run=lambda *_words, **_options: on_machine)
+    shell = Mock()
+    shell.node().call.return_value = on_machine
     return renewal.save_before_reset(directory, shell, [Target("alder", "a", "", role)], PKI)
 
 
 @pytest.mark.parametrize("text", [None, "", KEYS[:100]], ids=["missing", "empty", "cut-off"])
 def test_a_file_that_cannot_be_read_is_replaced_and_kept(text: str | None) -> None:
     directory = directory_with(text)
-    assert "does not have the key" in renewal.describe_for_backup(directory, PKI)
+    assert "does not have the key" in str(renewal.describe_for_backup(directory, PKI))
     notices = save(directory)
     assert (directory.files.read(FILE), directory.files.read(KEPT)) == (KEYS, text)
     assert [str(KEPT) in notice for notice in notices] == ([] if text is None else [True])
-    assert "which decrypts it" in renewal.describe_for_backup(directory, PKI)
+    assert "which decrypts it" in str(renewal.describe_for_backup(directory, PKI))
 
 
 def test_the_key_of_another_cluster_is_refused_until_it_is_moved_away() -> None:
@@ -75,4 +76,5 @@ def test_a_key_that_cannot_be_taken_from_a_machine_needs_a_copy(
 def test_whatever_deletes_keys_over_ssh_saves_them() -> None:
     for file in Path(paths.__file__).parents[1].rglob("*.py"):
         text = file.read_text("utf-8")
-        assert "{paths.LAUNCHER} reset --drop" not in text or "save_before_reset(" in text, file
+        if re.search(r'LAUNCHER} reset --drop|"reset", "--drop|on_node\.undo_installation', text):
+            assert "save_before_reset(" in text or file.match("adopt/on_node.py"), file

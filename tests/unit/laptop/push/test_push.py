@@ -19,7 +19,6 @@ from nodeagent.core.errors import NodeagentError, RefusedError
 from nodeagent.laptop import maintenance, restic_credentials
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.services import ServicesDown
-from nodeagent.laptop.ssh.readiness import STATUS_SCRIPT
 from tests.unit.laptop.cluster_model import (
     BAD_OPTION,
     NEW_DIGEST,
@@ -66,10 +65,9 @@ def test_the_engine_of_the_swarms_leader_restarts_last() -> None:
 def test_a_push_without_work_fetches_only_the_user_data_that_may_be_outdated() -> None:
     laptop = Laptop()
     laptop.push()
-    scripts: list[str] = []
-    laptop.shell.before_call = lambda _node, script: scripts.append(script)
+    laptop.shell.user_data_from.clear()
     laptop.push()
-    assert sum(script.startswith("nodeagent user-data") for script in scripts) == 1
+    assert len(laptop.shell.user_data_from) == 1
     laptop.write("#cloud-config\npackages: [htop]\n", "cloud-config.yaml")
     laptop.push()
     assert "htop" in laptop.read("worker.yaml")
@@ -174,12 +172,13 @@ def test_ctrl_c_ends_the_wait_for_nodes_that_are_changed_at_once() -> None:
     laptop = Laptop(("alder", "birch"))
     laptop.write(BACKUPS)
 
-    def interrupt(node: Node, script: str) -> None:
-        if script == STATUS_SCRIPT and not node.is_server and node.is_running:
+    def interrupt(node: Node) -> str:
+        if not node.is_server and node.is_running:
             node.is_running = False
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        return node.status
 
-    laptop.shell.before_call = interrupt
+    laptop.shell.node_status = interrupt
     with pytest.raises(KeyboardInterrupt):
         laptop.push(timeout_s=10**9)
     assert "Not done: birch." in laptop.said[-1]
@@ -308,7 +307,7 @@ def test_a_worker_that_claims_to_be_a_server_gets_no_key_and_writes_no_user_data
     with contextlib.suppress(RefusedError):
         laptop.push()
     assert laptop.shell.keys_sent_to == ["birch"]
-    assert laptop.shell.user_data_from <= {"alder", "birch"}
+    assert set(laptop.shell.user_data_from) <= {"alder", "birch"}
 
 
 def test_a_server_is_removed_whenever_the_command_is_killed() -> None:

@@ -26,7 +26,6 @@ from nodeagent.core.errors import Exit, HostError, NoAnswer, RefusedError
 from nodeagent.laptop import pinning
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
-from nodeagent.laptop.ssh import readiness
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects, SwarmSnapshot
@@ -85,12 +84,13 @@ class ShellToWorld(Shell):
     world: World = field(default_factory=World)
     apply: Apply = apply_change
 
+    def node_status(self, node):
+        message = make_rounds(self.world).get(self.world.machines[node.hostname].name, "")
+        state = "waiting" if message else "ready"
+        return json.dumps({"state": state, "sentence": message, "is_running": True})
+
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
         machine = self.world.machines[node.hostname]
-        if script == readiness.STATUS_SCRIPT:
-            message = make_rounds(self.world).get(machine.name, "")
-            state = "waiting" if message else "ready"
-            return json.dumps({"state": state, "sentence": message, "is_running": True})
         if script == SWARM_SCRIPT and not self.model.has_quorum("engine"):
             # The model regains its quorum only when the lost servers are forgotten.
             info = machine.engine.info()

@@ -1,33 +1,46 @@
-"""The probe, with its real program on addresses of this computer's loopback interface."""
+"""The probe, with its real function on addresses of this computer's loopback interface."""
 
 from __future__ import annotations
 
+import itertools
 import shlex
 import socket
-from unittest.mock import Mock
+from unittest.mock import patch
 
 import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import probe_on_node
 from nodeagent.laptop.ssh.probe import Probe, ProbePort
-from nodeagent.machine.protocols import RemoteShell
-from nodeagent.machine.ssh.client import SshSession
+from nodeagent.machine.network import port_probe
+from nodeagent.machine.ssh.remote_node import RemoteNode
 from tests.unit.fakes import FakeClock
+from tests.unit.laptop.fake_ssh import FakeSsh
 
 ONE, TWO = Target("one", "1", "127.0.0.2", "server"), Target("two", "2", "127.0.0.3", "worker")
 
 
-def probe(port: int, edit_for_two: tuple[str, str] = ("", "")) -> list[str]:
-    def open_session(machine: str, script: str, *arguments: str) -> SshSession:
-        if machine == TWO.ssh:
-            arguments = tuple(each.replace(*edit_for_two) for each in arguments)
-        return SshSession(machine, ["sh", "-c", script, "sh", *arguments])
+class Loopback(FakeSsh):
+    def __init__(self, edit_for_two):
+        self.edit_for_two = edit_for_two
 
-    shell = Mock(RemoteShell, open_session=open_session)
-    return Probe(
-        shell, FakeClock(), [ONE, TWO], [ProbePort("tcp", port), ProbePort("udp", port)]
-    ).run()
+    def node(self, machine):
+        return RemoteNode(self, machine.ssh, machine.name, 1)
+
+    def probe(self, machine, address, ports, endpoints, measured):
+        if machine == TWO.ssh and self.edit_for_two is None:
+            return iter(())
+        if machine == TWO.ssh:
+            endpoints = [each.replace(*self.edit_for_two) for each in endpoints]
+        return probe_on_node.probe(address, ports, endpoints, measured)
+
+
+def probe(port, edit_for_two=("", "")):
+    """With None, the function fails on the second machine."""
+    ports = [ProbePort("tcp", port), ProbePort("udp", port)]
+    with patch.object(probe_on_node, "questions", itertools.repeat):
+        return Probe(Loopback(edit_for_two), FakeClock(), [ONE, TWO], ports).run()
 
 
 @pytest.fixture
@@ -56,15 +69,16 @@ def test_a_port_that_another_program_has_is_unknown(port: int) -> None:
 
 
 def test_a_machine_on_which_the_probe_fails_is_unknown(port: int) -> None:
-    [line] = probe(port, ("import selectors", "import missing"))
+    [line] = probe(port, None)
     assert line.startswith("It is unknown whether the others will reach two, one on TCP")
 
 
 def test_a_lost_packet_of_full_size_is_a_refusal_with_the_size_that_arrives(port: int) -> None:
     """The stand-in is for the measurement, which the campaign `networks` tests."""
-    measure = "find_size_limit(address, peer, int(port))"
-    with pytest.raises(RefusedError) as caught:
-        probe(port, (measure, "SizeLimit(9000, 1500, 'a$b')"))
+    limits = {TWO.address: (9000, 1500, "a$b")}
+    measure = patch.object(port_probe, "find_size_limit", lambda address, *_: limits.get(address))
+    with measure, pytest.raises(RefusedError) as caught:
+        probe(port)
     _, path, _, fix, *_ = str(caught.value).splitlines()
     assert path == "  two sends packets of 9000 bytes to one, and the largest that arrives has 1500"
     _ssh, _login, *words = shlex.split(fix)

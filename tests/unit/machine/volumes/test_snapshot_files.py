@@ -11,6 +11,7 @@ import pytest
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.volumes.download_stream import DownloadHeader, receive
 from nodeagent.machine.volumes.restic import Restic
+from nodeagent.machine.volumes.restic_process import ResticOutcome
 from nodeagent.machine.volumes.snapshot_files import find_part, send_archive
 from tests.unit.machine.volumes.test_download_stream import archive_of, member
 
@@ -20,16 +21,16 @@ MEMBERS = (member("_data/a", DIRTYPE), member("_data/a/file"), member("_data/pip
 
 def download(directory, path, dump, exit_code=0):
     def run(call, output):
-        _, _, command, *_, asked, option = call["command"]
+        _, _, command, *_, asked, option = call.command
         assert option == "--no-lock"
         if command == "dump":
             output.write(dump)
-            return {"exit_code": exit_code, "errors": "Fatal: it is damaged"}
+            return ResticOutcome(exit_code, "Fatal: it is damaged")
         paths = [each for each in KINDS if each.startswith(asked)][: 1 if asked == "/" else None]
         for each in paths:
             entry = {"path": each, "type": KINDS[each], "size": 9 * (KINDS[each] == "file")}
             output.write(json.dumps(entry).encode() + b"\n")
-        return {"exit_code": 0, "errors": ""}
+        return ResticOutcome(0, "")
 
     def send(output):
         part = find_part(Restic("/away", Secret(""), run_process=run), "id", path)

@@ -35,9 +35,9 @@ class Program:
     commands: list[list[str]] = field(default_factory=list)
 
     def __call__(self, call: Call, _output: IO[bytes]) -> ResticOutcome:
-        self.commands.append(call["command"][2:])
-        error = self.errors.get(call["command"][2], "")
-        return {"exit_code": int(bool(error)), "errors": error}
+        self.commands.append(call.command[2:])
+        error = self.errors.get(call.command[2], "")
+        return ResticOutcome(int(bool(error)), error)
 
     @property
     def restic(self) -> Restic:
