@@ -16,35 +16,10 @@ from nodeagent.commands.command_table import PUBLIC_COMMANDS
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.laptop.answering_machines import ADDRESSES, Machines, machines
+from tests.unit.laptop.applications.swarm import Swarm
 
 __all__ = ["machines"]
 Out = pytest.CaptureFixture[str]
-CONTAINERS = {name: f"{number}" * 64 for number, name in enumerate(ADDRESSES)}
-
-
-def add_swarm(machines: Machines, **nodes_by_service: list[str]) -> None:
-    """Services of the stack `shop`, with a running task on each of these nodes."""
-    nodes = [
-        {
-            "ID": name,
-            "Description": {"Hostname": name},
-            "Spec": {"Role": "worker", "Availability": "active"},
-            "Status": {"State": "ready", "Addr": address},
-        }
-        for name, address in ADDRESSES.items()
-    ]
-    services, tasks = [], []
-    for name, names in nodes_by_service.items():
-        labels = {"com.docker.stack.namespace": name.partition("_")[0]}
-        services.append(
-            {"ID": name, "Version": {"Index": 1}, "Spec": {"Name": name, "Labels": labels}}
-        )
-        for slot, node in enumerate(names, 1):
-            status = {"State": "running", "ContainerStatus": {"ContainerID": CONTAINERS[node]}}
-            task = {"ID": f"{node}-of-{name}", "ServiceID": name, "NodeID": node, "Slot": slot}
-            tasks.append(task | {"DesiredState": "running", "Status": status})
-    machines.swarm = {"nodes": nodes, "services": services, "tasks": tasks}
-    machines.answers[""] = RemoteResult(0, "", "")
 
 
 @pytest.mark.parametrize(
@@ -52,7 +27,7 @@ def add_swarm(machines: Machines, **nodes_by_service: list[str]) -> None:
     [
         ("web", "", "worker1"),
         ("shop_web.2", "", "server2"),
-        ("server2-of-shop_web", "", "server2"),
+        ("ID", "", "server2"),
         ("web --node server2", "", "server2"),
         ("web", "worker1", "server2"),
     ],
@@ -60,10 +35,14 @@ def add_swarm(machines: Machines, **nodes_by_service: list[str]) -> None:
 def test_exec_takes_the_named_task_or_the_first_that_answers(
     machines: Machines, words: str, off: str, node: str
 ) -> None:
-    add_swarm(machines, shop_web=["worker1", "server2"])
+    swarm = Swarm(machines)
+    swarm.service("shop_web", "worker1", "server2")
+    [task] = [each for each in swarm.tasks if each["NodeID"] == node]
+    words = words.replace("ID", task["ID"])
     machines.off.add(off)
     assert main(["exec", "demo", *words.split(), "--", "echo", "a b", "--", "-v"]) == 42
-    docker = ("docker", "exec", "--interactive", "--", CONTAINERS[node])
+    container = task["Status"]["ContainerStatus"]["ContainerID"]
+    docker = ("docker", "exec", "--interactive", "--", container)
     assert machines.sessions == [(node, (*docker, "echo", "a b", "--", "-v"))]
 
 
@@ -79,7 +58,9 @@ def test_exec_takes_the_named_task_or_the_first_that_answers(
 def test_exec_guesses_no_task(
     machines: Machines, capfd: Out, word: str, exit_code: int, message: str
 ) -> None:
-    add_swarm(machines, shop_db=["worker1"], blog_db=["server2"])
+    swarm = Swarm(machines)
+    swarm.service("shop_db", "worker1")
+    swarm.service("blog_db", "server2")
     machines.off.add("worker1")
     assert main(["exec", "demo", word]) == exit_code
     assert message in capfd.readouterr().err

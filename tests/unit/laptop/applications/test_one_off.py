@@ -31,11 +31,8 @@ from nodeagent.shared.backups import holds
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 from nodeagent.shared.volumes.judge import judge_volumes
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL
-from tests.unit.laptop.answering_machines import machines
-from tests.unit.laptop.test_sessions import add_swarm
 from tests.unit.shared.volumes.cluster import KEYS, NODES, cluster, service
 
-__all__ = ["machines"]
 NAME = "shop_db-exec-1"
 ALDER = SwarmNode("alder", "alder", "worker", "ready")
 OFFER = NodeOffer({"flock": "/bin/flock", "loader": "/lib/ld.so"}, True, ("LD_PRELOAD=/a.so",))
@@ -260,7 +257,7 @@ def test_it_is_refused_during_a_move_that_has_yet_to_block_the_service():
         plan(replace(locations, entries=entries))
 
 
-def test_it_takes_a_service_and_not_a_task(machines, capfd):
-    add_swarm(machines, shop_web=["worker1"])
+def test_it_takes_a_service_and_not_a_task(swarm, capfd):
+    swarm.service("shop_web", "worker1")
     assert main(["exec", "demo", "web.1", "--new", "--", "true"]) == Exit.USAGE
     assert "'web.1' is not one of these: shop_web" in capfd.readouterr().err
