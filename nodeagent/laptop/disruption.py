@@ -6,21 +6,18 @@ It reads the state directly from Docker and Consul, and applies the agent's rule
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, ShellAccess, read_record
-from nodeagent.laptop.ssh.on_node import cluster_state
+from nodeagent.laptop.ssh import on_node
+from nodeagent.laptop.ssh.cluster import RemoteCluster, ShellAccess
 from nodeagent.laptop.ssh.swarm_report import SwarmReport
-from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.ssh.remote_script import script_for
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.shared import disruption
 from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption
 from nodeagent.shared.records.volume_records import AnonymousVolume
@@ -29,31 +26,7 @@ from nodeagent.shared.volumes.anonymous import find_written
 from nodeagent.shared.volumes.local_data import LocalData
 from nodeagent.shared.volumes.mounts import SharedStorage
 
-CLUSTER_SCRIPT = script_for(cluster_state)
-STORAGE_SCRIPT = script_for(on_node.storage)
 _SEARCH_TIMEOUT_S = 30.0  # for one volume
-_VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
-_ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
-
-
-@frozen_dataclass
-class ServersReport(SwarmReport):
-    """One server's view of the cluster. A part is empty if its daemon is down or has no leader."""
-
-    peers: str = ""  # the output of `consul operator raft list-peers`
-    members: str = ""  # of `consul members`
-
-    @property
-    def alive_members(self) -> dict[str, str]:
-        """The addresses of the nodes that are alive in Consul's gossip, by their names."""
-        return dict(_ALIVE_MEMBER.findall(self.members))
-
-
-@frozen_dataclass
-class StorageReport:
-    mounts: str
-    volumes: tuple[JsonObject, ...]
-    containers: tuple[JsonObject, ...] = ()
 
 
 def check(
@@ -74,7 +47,7 @@ def check(
     stopped = {names[machine] for machine, kind in planned if kind in disruption.ENDS_TASKS}
     machines = {_node_name(each, alive, swarm.nodes): each for each in (*cluster.machines, *names)}
     view = ClusterView.of(
-        voters=_VOTER.findall(report.peers),
+        voters=report.voters,
         alive=alive,
         nodes=swarm.nodes,
         local_data=() if is_forced else _find_data(cluster, swarm, stopped, machines),
@@ -98,13 +71,13 @@ def _refuse(
         raise RefusedError(objection_to_all.describe(FORCE_ADVICE, directory))
 
 
-def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> ServersReport:
+def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> SwarmReport:
     """Ask one server after another, until both Consul and the Swarm have answered."""
     reports = []
     failure = HostError("ask", "the cluster", "it has no server")
     for server in servers:
         try:
-            reports.append(read_record(cluster, server, CLUSTER_SCRIPT, ServersReport))
+            reports.append(cluster.shell.node(server).call(on_node.cluster_state))
         except HostError as error:
             failure = error
             continue
@@ -114,7 +87,7 @@ def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> ServersRep
         raise failure
     of_consul = max(reports, key=lambda report: bool(report.peers))
     of_swarm = max(reports, key=lambda report: bool(report.nodes))
-    return replace(of_swarm, peers=of_consul.peers, members=of_consul.members)
+    return SwarmReport(**vars(replace(of_swarm, peers=of_consul.peers, members=of_consul.members)))
 
 
 def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode]) -> str:
@@ -123,10 +96,6 @@ def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode
     at_its_address = [name for name, address in addresses.items() if address == machine.address]
     listed_name = short_hostname(machine.name)
     return at_its_address[0] if at_its_address and listed_name not in addresses else listed_name
-
-
-def read_storage(cluster: ShellAccess, machine: Target) -> StorageReport:
-    return read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
 
 
 def _find_data(
@@ -158,15 +127,15 @@ def read_data(
     cluster: ShellAccess, machine: Target
 ) -> tuple[SharedStorage, Sequence[AnonymousVolume]]:
     """Return a machine's shared storage, and its anonymous volumes with data; raises HostError."""
+    node = cluster.shell.node(machine)
 
     def search(command: Sequence[str]) -> bool:
         try:
-            answer = cluster.shell.call(machine.ssh, '"$@"', *command, timeout_s=_SEARCH_TIMEOUT_S)
+            return node.call(has_new_file, command, _SEARCH_TIMEOUT_S)
         except HostError:
             return True  # it may have data
-        return bool(answer.output or answer.exit_code)
 
-    report = read_storage(cluster, machine)
+    report = node.call(on_node.storage)
     try:
         volumes = {each.name: each for each in map(Volume, report.volumes)}
         written = find_written(map(ListedContainer, report.containers), volumes, search)

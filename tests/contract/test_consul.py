@@ -13,8 +13,6 @@ import re
 import shutil
 import signal
 import ssl
-import subprocess
-import sys
 import threading
 import time
 import uuid
@@ -1727,18 +1725,16 @@ def test_a_watch_wakes_after_an_outage(network: None, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["model", REAL])
-def test_the_laptop_takes_the_maintenance_lock_over(kind, request) -> None:
-    """The model of the laptop's tests answers as Consul does to the script that servers run."""
+def test_the_laptop_takes_the_maintenance_lock_over(kind, request, monkeypatch) -> None:
+    """The model of the laptop's tests answers as Consul does to the function that servers run."""
     laptop = Laptop()
     if kind == "real":
         rig = request.getfixturevalue("real_rig")
-
-        def run_script(_server, path, body):
-            script = remote_consul.SCRIPT.replace(str(paths.CONSUL_TOKENS), str(rig.agent._tokens))
-            command = [sys.executable, "-", f"1850{rig.address[-1]}", path, body]
-            return subprocess.check_output(command, input=script, text=True)
-
-        vars(laptop.shell)["_ask_consul"] = run_script
+        monkeypatch.setattr(paths, "CONSUL_TOKENS", rig.agent._tokens)
+        monkeypatch.setattr(
+            "nodeagent.core.port_numbers.CONSUL_HTTP_PORT", int(f"1850{rig.address[-1]}")
+        )
+        laptop.shell.ask_consul = lambda _server, *request: remote_consul.ask_consul(*request)
     cluster = laptop.pusher.cluster
     consul, key = remote_consul.RemoteConsul(cluster, cluster.servers), "maintenance/lock"
     assert consul.get(key, "maintenance/slot") == {}

@@ -1,10 +1,9 @@
-"""Reads a node's state for `push`, `remove` and `uninstall`, and sends their Consul requests.
+"""Reads a node's state for `push`, `remove` and `uninstall`.
 
 It runs there: see machine/ssh/calls.py.
 """
 
 import glob
-import json
 import os
 import platform
 import re
@@ -13,7 +12,6 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.machine.docker.engine_requests import (
-    ask_engine,
     ask_engine_or_none,
     ask_running_engine,
     has_autolock,
@@ -76,30 +74,3 @@ def _is_swarm_leader(info: "dict[str, Any]") -> bool:
         return False
     node = ask_engine_or_none(f"/nodes/{swarm['NodeID']}") or {}
     return bool((node.get("ManagerStatus") or {}).get("Leader"))
-
-
-def ask_consul() -> "dict[str, Any]":
-    """Send a PUT to this server's Consul; the arguments are its port, the path and the body."""
-    from http.client import HTTPConnection
-
-    port, path, body = sys.argv[1:]
-    token = json.loads(read_text(paths.CONSUL_TOKENS) or "{}").get("token", "")  # noqa: TID251
-    connection = HTTPConnection("127.0.0.1", int(port), timeout=20)
-    try:
-        connection.request("GET", "/v1/status/leader")
-    except ConnectionRefusedError:
-        return {"status": 0, "body": ""}
-    if b":" not in connection.getresponse().read():  # an address and a port, or else ""
-        return {"status": 0, "body": ""}
-    connection.request("PUT", f"/v1/{path}", body.encode(), {"X-Consul-Token": token})
-    response = connection.getresponse()
-    return {"status": response.status, "body": response.read().decode("utf-8", "replace")}
-
-
-def storage() -> "dict[str, Any]":
-    """Return the machine's mount table, and its Engine's volumes and containers."""
-    return {
-        "mounts": read_text(paths.MOUNT_TABLE),
-        "volumes": ask_engine("/volumes")["Volumes"] or [],
-        "containers": ask_engine("/containers/json?all=1"),
-    }

@@ -7,29 +7,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from nodeagent.core import json_text, port_numbers
+from nodeagent.core import json_text
 from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, read_record
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.on_node import ConsulAnswer, ask_consul
 from nodeagent.machine import polling
 from nodeagent.machine.model import Entries, Entry, Op
-from nodeagent.machine.ssh.remote_script import script_for
-
-SCRIPT = script_for(on_node.ask_consul)
 
 
 class NoLeader(HostError):
     """On every server that answers, Consul has no leader or is not running."""
-
-
-@frozen_dataclass
-class _Answer:
-    status: int  # of HTTP; 0 without a leader
-    body: str
 
 
 @dataclass
@@ -65,19 +55,20 @@ class RemoteConsul:
 
     def _put(self, path: str, body: object = None, *, refusal: int = 200) -> Any:
         """Return the answer's JSON; None if its status is `refusal`."""
-        request = (str(port_numbers.CONSUL_HTTP_PORT), path, json.dumps(body))
         for _ in polling.attempts(self.cluster.clock, interval_s=2, timeout_s=self.patience_s):
-            answer = self._ask_servers(request, (200, refusal))
-            if isinstance(answer, _Answer):
+            answer = self._ask_servers(path, json.dumps(body), (200, refusal))
+            if isinstance(answer, ConsulAnswer):
                 return json_text.parse(answer.body) if answer.status == 200 else None
             failure = answer
         raise failure
 
-    def _ask_servers(self, request: Sequence[str], statuses: Sequence[int]) -> _Answer | HostError:
+    def _ask_servers(
+        self, path: str, body: str, statuses: Sequence[int]
+    ) -> ConsulAnswer | HostError:
         kind, cause = HostError, ""
         for server in tuple(self.servers):
             try:
-                answer = read_record(self.cluster, server, SCRIPT, _Answer, *request)
+                answer = self.cluster.shell.node(server).call(ask_consul, path, body)
             except HostError:
                 self.servers.sort(key=server.__eq__)  # it is asked last from now on
                 continue

@@ -1,38 +1,74 @@
-"""Lists the Swarm on a manager.
+"""The requests to a machine's Engine and Consul that many commands share.
 
 It runs there: see machine/ssh/calls.py.
 """
 
+from __future__ import annotations
+
 import json
 import re
-import sys
 import time
 import urllib.parse
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.engine_requests import (
     ask_engine,
     ask_running_engine,
     is_engine_running,
 )
 from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_programs import read_text, start_program
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
+from nodeagent.shared.volumes.sharing import possible_sharers
 
 _PING_TIMEOUT_S = 5
-_STACK_LABEL = "com.docker.stack.namespace"
 _TASK_ID = re.compile(r"[a-z0-9]{12,25}")  # or its beginning, as `docker service ps` shows it
 
 
-def swarm_listing() -> "dict[str, Any]":
-    """Return the fields of `SwarmReport`. The script's arguments are those of `_tasks_about`."""
+@frozen_dataclass
+class ServerView:
+    """One server's view of the cluster. A part is empty if its daemon is down or has no leader."""
+
+    nodes: tuple[JsonObject, ...] = ()
+    services: tuple[JsonObject, ...] = ()
+    #: In place of its `Spec`, a task has the index of its `Template`; neither if it was shut down.
+    tasks: tuple[JsonObject, ...] = ()
+    templates: tuple[JsonObject, ...] = ()
+    now: float = 0.0  # by the server's clock
+    is_classic: bool = False
+    other_engine: str = ""  # the error, if a second Engine has taken Docker's socket
+    peers: str = ""  # the output of `consul operator raft list-peers`
+    members: str = ""  # of `consul members`
+
+
+@frozen_dataclass
+class ConsulAnswer:
+    status: int = 0  # of HTTP; 0 without a leader
+    body: str = ""
+
+
+@frozen_dataclass
+class Storage:
+    mounts: str = ""  # the mount table
+    volumes: tuple[JsonObject, ...] = ()
+    containers: tuple[JsonObject, ...] = ()
+
+
+def swarm_listing(about: Sequence[str] = ()) -> ServerView:
+    """List the Swarm without asking Consul. With names, it has only the `_tasks_about` them."""
     nodes = ask_running_engine("/nodes")
     if nodes is None:
         is_classic = read_text(paths.SWARM_MODE).strip() == "classic"
-        return {"is_classic": is_classic, "other_engine": _other_engine()}
+        return ServerView(is_classic=is_classic, other_engine=_other_engine())
     services = ask_engine("/services")
-    names = sys.argv[1:]
-    tasks = _tasks_about(names, services) if names else ask_engine("/tasks")
+    tasks = (
+        _tasks_about(about, list(map(SwarmService, services))) if about else ask_engine("/tasks")
+    )
     numbers: dict[str, int] = {}  # of the templates, by their JSON
     templates: list[Any] = []
     for task in tasks:
@@ -42,16 +78,36 @@ def swarm_listing() -> "dict[str, Any]":
             task["Template"] = numbers.setdefault(json.dumps(template), len(numbers))
             if len(numbers) > len(templates):
                 templates.append(template)
-    listed = {"nodes": nodes, "services": services, "tasks": tasks, "templates": templates}
-    return {**listed, "now": time.time()}
+    return ServerView(tuple(nodes), tuple(services), tuple(tasks), tuple(templates), time.time())
 
 
-def cluster_state() -> "dict[str, Any]":
-    """On a server, return Consul's members and voters, and the Swarm's objects, if it has them."""
+def cluster_state() -> ServerView:
+    """List the Swarm, and Consul's members and voters."""
     peers = start_program(paths.LAUNCHER, "consul", "operator", "raft", "list-peers")
     members = start_program(paths.LAUNCHER, "consul", "members")
-    swarm = swarm_listing()
-    return {"peers": peers.communicate()[0], "members": members.communicate()[0], **swarm}
+    return replace(swarm_listing(), peers=peers.communicate()[0], members=members.communicate()[0])
+
+
+def ask_consul(path: str, body: str) -> ConsulAnswer:
+    """Send a PUT to this server's Consul."""
+    from http.client import HTTPConnection  # slow to load
+
+    token = json_text.parse(read_text(paths.CONSUL_TOKENS) or "{}").get("token", "")
+    connection = HTTPConnection("127.0.0.1", port_numbers.CONSUL_HTTP_PORT, timeout=20)
+    try:
+        connection.request("GET", "/v1/status/leader")
+    except ConnectionRefusedError:
+        return ConsulAnswer()
+    if b":" not in connection.getresponse().read():  # an address and a port, or else ""
+        return ConsulAnswer()
+    connection.request("PUT", f"/v1/{path}", body.encode(), {"X-Consul-Token": token})
+    response = connection.getresponse()
+    return ConsulAnswer(response.status, response.read().decode("utf-8", "replace"))
+
+
+def storage() -> Storage:
+    volumes, containers = ask_engine("/volumes")["Volumes"], ask_engine("/containers/json?all=1")
+    return Storage(read_text(paths.MOUNT_TABLE), tuple(volumes or ()), tuple(containers))
 
 
 def _other_engine() -> str:
@@ -64,21 +120,20 @@ def _other_engine() -> str:
     return ""
 
 
-def _tasks_about(names: "list[str]", services: "list[Any]") -> "list[Any]":
+def _tasks_about(names: Sequence[str], services: Sequence[SwarmService]) -> list[JsonObject]:
     """Return the tasks of all that these names of stacks, services or tasks can mean.
 
     That includes the tasks of a stack's removed services, and of the services that may share data
     with a named service.
     """
-    named = [each for each in services if any(_may_mean(name, each) for name in names)]
+    ids = {each.id for each in services if any(_may_mean(name, each) for name in names)}
     tasks = {}
     for name in names:
         # A stack without services may still have tasks, even if another service has its name.
-        tasks.update(_list_tasks(label=[f"{_STACK_LABEL}={name}"]))
+        tasks.update(_list_tasks(label=[f"{STACK_LABEL}={name}"]))
         if _TASK_ID.fullmatch(name):
-            ids = {task["ServiceID"] for task in _list_tasks(id=[name]).values()}
-            named += [each for each in services if each["ID"] in ids]
-    others = [each["ID"] for each in _sharing(named, services) if _stack_of(each) not in names]
+            ids.update(task["ServiceID"] for task in _list_tasks(id=[name]).values())
+    others = [each.id for each in possible_sharers(ids, services) if each.stack not in names]
     try:
         tasks.update(_list_tasks(service=others) if others else {})
     except OSError:  # one of them has just been removed
@@ -86,48 +141,11 @@ def _tasks_about(names: "list[str]", services: "list[Any]") -> "list[Any]":
     return list(tasks.values())
 
 
-def _list_tasks(**filters: "list[str]") -> "dict[str, Any]":
+def _list_tasks(**filters: list[str]) -> dict[str, JsonObject]:
     tasks = ask_engine(f"/tasks?filters={urllib.parse.quote(json.dumps(filters))}")
     return {task["ID"]: task for task in tasks}
 
 
-def _stack_of(service: Any) -> Any:
-    return (service["Spec"].get("Labels") or {}).get(_STACK_LABEL)
-
-
-def _may_mean(name: str, service: Any) -> bool:
-    stack, short_name = _stack_of(service), name.partition(".")[0]
-    return name == stack or service["Spec"]["Name"] in (short_name, f"{stack}_{short_name}")
-
-
-def _sharing(named: "list[Any]", services: "list[Any]") -> "list[Any]":
-    """Return these services, and all that may share data with them, directly or through others."""
-    users: dict[str, list[Any]] = {}
-    for service in services:
-        for key in _data_keys(service):
-            users.setdefault(key, []).append(service)
-    found, pending = {}, list(named)
-    while pending:
-        service = pending.pop()
-        if service["ID"] not in found:
-            found[service["ID"]] = service
-            for key in _data_keys(service):
-                pending += users.pop(key, [])
-    return list(found.values())
-
-
-def _data_keys(service: Any) -> "set[str]":
-    """Return the names of a service's volumes, and "/" if it mounts any path of a node.
-
-    This only limits which tasks are listed, so it errs on the side of more. What is data is decided
-    on the user's computer.
-    """
-    keys = set()
-    container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
-    for mount in container.get("Mounts") or ():
-        source = mount.get("Source", "")
-        driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
-        keys.add(source)
-        if source.startswith("/") or driver.get("Options"):
-            keys.add("/")
-    return keys - {""}
+def _may_mean(name: str, service: SwarmService) -> bool:
+    short_name = name.partition(".")[0]
+    return name == service.stack or service.name in (short_name, f"{service.stack}_{short_name}")

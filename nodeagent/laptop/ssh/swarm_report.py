@@ -2,36 +2,38 @@
 
 from __future__ import annotations
 
+import re
+
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import on_node
-from nodeagent.laptop.ssh.cluster import ShellAccess, read_record
+from nodeagent.laptop.ssh.cluster import ShellAccess
 from nodeagent.machine.docker.responses import (
     parse_swarm_node,
     parse_swarm_service,
     parse_swarm_task,
 )
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.swarm_listing import SwarmListing
 
-SWARM_SCRIPT = script_for(on_node.swarm_listing)
+_VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
+_ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 
 
 @frozen_dataclass
-class SwarmReport:
-    """The Swarm's objects from the Engine's API; empty if the Engine is down or has no leader."""
+class SwarmReport(on_node.ServerView):
+    """A server's view of the cluster, and what follows from it."""
 
-    nodes: tuple[JsonObject, ...] = ()
-    services: tuple[JsonObject, ...] = ()
-    #: In place of its `Spec`, a task has the index of its `Template`; neither if it was shut down.
-    tasks: tuple[JsonObject, ...] = ()
-    templates: tuple[JsonObject, ...] = ()
-    now: float = 0.0  # by the server's clock
-    is_classic: bool = False
-    other_engine: str = ""  # the error, if a second Engine has taken Docker's socket
+    @property
+    def voters(self) -> list[str]:
+        return _VOTER.findall(self.peers)
+
+    @property
+    def alive_members(self) -> dict[str, str]:
+        """The addresses of the nodes that are alive in Consul's gossip, by their names."""
+        return dict(_ALIVE_MEMBER.findall(self.members))
 
     @property
     def listing(self) -> SwarmListing:
@@ -57,4 +59,4 @@ def read_swarm(cluster: ShellAccess, server: Target, *about: str) -> SwarmReport
     With names of stacks, services or tasks, it has only the tasks of those, and of the services
     that may share data with them.
     """
-    return read_record(cluster, server, SWARM_SCRIPT, SwarmReport, *about)
+    return SwarmReport(**vars(cluster.shell.node(server).call(on_node.swarm_listing, about)))

@@ -35,7 +35,7 @@ def search_command(container: ListedContainer, volume: Volume) -> tuple[str, ...
     return ("find", volume.mount_point, "-ignore_readdir_race", *tests, "-printf", "1", "-quit")
 
 
-def has_new_file(command: Sequence[str]) -> bool:
+def has_new_file(command: Sequence[str], timeout_s: float = SEARCH_TIMEOUT_S) -> bool:
     """Run a `search_command` on this node. A volume that cannot be searched may have data.
 
     The agent asks in every round, so an answer is kept for longer the more it has cost.
@@ -48,7 +48,7 @@ def has_new_file(command: Sequence[str]) -> bool:
     if known := _answers.get(key):
         return known[0]
     try:
-        is_found = is_lasting = bool(run(*command, timeout_s=SEARCH_TIMEOUT_S))
+        is_found = is_lasting = bool(run(*command, timeout_s=timeout_s))
     except HostError:
         is_found, is_lasting = True, False
     pause_s = _MAX_AGE_S if is_lasting else (time.monotonic() - began) * _PAUSE_FACTOR

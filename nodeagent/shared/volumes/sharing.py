@@ -6,7 +6,7 @@ Swarm, each node has its own. This module has no side effects.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -68,6 +68,35 @@ def node_places(service: SwarmService, shared: SharedStorage) -> Iterator[tuple[
         if is_data or classify_source(mount, shared) in ("data", "disposable"):
             path = mount.source if mount.kind == "bind" else device_of(mount.driver_options)
             yield data_name(path or mount.source), mount
+
+
+def possible_sharers(ids: Collection[str], services: Sequence[SwarmService]) -> list[SwarmService]:
+    """Return the services with these ids, and all that may share files with them.
+
+    This needs no node's report, unlike `judge.sharing_data`, so it errs on the side of more: only a
+    node knows its links and mounts, by which a path may be any other path or any volume.
+    """
+    groups = [group.services for group in sharing_groups(services)]
+    found = [each for group in groups if any(it.id in ids for it in group) for each in group]
+    names = {mount.data_name for each in found for mount in each.template.mounts}
+    own = [mount for each in found for mount in _named_mounts(each)]
+    has_path = any(map(_is_path, own))
+
+    def may_be_shared(mount: Mount) -> bool:
+        return mount.data_name in names or has_path or (bool(own) and _is_path(mount))
+
+    others = [each for each in services if any(map(may_be_shared, _named_mounts(each)))]
+    return list({each.id: each for each in (*found, *others)}.values())
+
+
+def _named_mounts(service: SwarmService) -> list[Mount]:
+    """Return the mounts that have a source, except the machine's own files."""
+    named = [mount for mount in service.template.mounts if mount.source]
+    return [it for it in named if {classify(service, it), classify_source(it)} != {"machine"}]
+
+
+def _is_path(mount: Mount) -> bool:
+    return mount.kind == "bind" or bool(device_of(mount.driver_options))
 
 
 def _enclosing(place: str) -> list[str]:

@@ -11,11 +11,8 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
-from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh import consul
-from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
 from tests.unit.laptop.fake_ssh import FakeSsh
@@ -69,6 +66,18 @@ class Machines(FakeSsh):
             raise LoginError("log in to", machine, cause)
         return NAMES_BY_LOGIN[machine]
 
+    def swarm_listing(self, _name, _about=()):
+        return self.swarm
+
+    cluster_state = swarm_listing
+
+    def storage(self, _name):
+        return {}
+
+    def ask_consul(self, _name, path, _body):
+        assert path == "txn?consistent"
+        return {"status": 200, "body": '{"Results": null}'}  # no key exists
+
     def identity(self, name):
         return {"hostname": self.hostnames.get(name, name), "spec": "cluster: demo"}
 
@@ -76,13 +85,7 @@ class Machines(FakeSsh):
         self, machine: str, _script: str, *arguments: str, stdin: bytes = b"", timeout_s: float = 1
     ) -> RemoteResult:
         assert timeout_s > 0
-        name, command = self.log_in(machine, None), " ".join(arguments)
-        if stdin.decode() in (disruption.CLUSTER_SCRIPT, SWARM_SCRIPT):
-            return printed({"peers": "", "members": "", **self.swarm})
-        if stdin.decode() == disruption.STORAGE_SCRIPT and command not in self.answers:
-            return printed({"mounts": "", "volumes": []})
-        if stdin.decode() == consul.SCRIPT and arguments[1] == "txn?consistent":  # no key exists
-            return printed({"status": 200, "body": json.dumps({"Results": None})})
+        name = self.log_in(machine, None)
         return self.run_nodeagent(name, arguments, stdin)
 
     def become(self, name, command):

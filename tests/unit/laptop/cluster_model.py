@@ -356,7 +356,7 @@ class ClusterModel:
         if set(before) - set(self._quorums()):
             self.harms.append(f"quorum: lost without the vote of {node.hostname}")
 
-    def servers_report(self, server: Node) -> str:
+    def servers_report(self, server):
         """Return what a server's Consul and Engine say; without a quorum they say less."""
         report: dict[str, Any] = {"peers": "", "members": ""}
         if server.is_member:
@@ -368,7 +368,7 @@ class ClusterModel:
             report["peers"] = "".join(
                 f"{each.hostname} id {each.address}:8300 follower true 3\n" for each in self.servers
             )
-        return json.dumps(report | self.swarm_listing(server))
+        return report | self.swarm_listing(server)
 
     def swarm_listing(
         self, server: Node, is_running: Callable[[Service], bool] = bool

@@ -18,7 +18,7 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
+from nodeagent.laptop import maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
@@ -26,11 +26,10 @@ from nodeagent.laptop.push import lock, serial
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import consul, installer, node_state
+from nodeagent.laptop.ssh import installer, node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.probe_on_node import ProbeReport
-from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
@@ -231,28 +230,30 @@ class Shell(FakeSsh):
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
         answers: dict[str, Callable[[], str]] = {
             node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
-            SWARM_SCRIPT: lambda: self._swarm_listing(node),
-            consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
-            disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
-            disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             f"cat {paths.SPEC}": lambda: node.spec,
             reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
         }
         return answers[script]() if script in answers else None
 
-    def _swarm_listing(self, server: Node) -> str:
+    def cluster_state(self, server):
+        return self.model.servers_report(server)
+
+    def storage(self, _node):
+        return {}
+
+    def swarm_listing(self, server, _about):
         def is_running(service: Service) -> bool:
             node = self.nodes[service.node]
             is_stopped = any(self.stops_tasks_with in each.spec for each in self.nodes.values())
             return node.runs_engine and not (node.drained_by or is_stopped)
 
-        return json.dumps(self.model.swarm_listing(server, is_running))
+        return self.model.swarm_listing(server, is_running)
 
-    def _ask_consul(self, server: Node, path: str, body: str) -> str:
+    def ask_consul(self, server, path, body):
         if not (server.is_member and self.model.has_quorum("consul")):
-            return json.dumps({"status": 0, "body": ""})
+            return {}
         status, answer = self.model.consul.answer(path, json.loads(body))
-        return json.dumps({"status": status, "body": json.dumps(answer)})
+        return {"status": status, "body": json.dumps(answer)}
 
     def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
         match script:

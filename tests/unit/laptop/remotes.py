@@ -20,7 +20,7 @@ from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
-from nodeagent.laptop.ssh import consul, installer
+from nodeagent.laptop.ssh import installer
 from nodeagent.laptop.ssh.probe_on_node import ProbeReport
 from nodeagent.machine.model import Interface
 from nodeagent.machine.ssh.call_server import OLD_PYTHON_EXIT_CODE
@@ -98,6 +98,9 @@ class FakeShell(FakeSsh):
         self.commands.append((machine, call.function.__name__))
         return machine
 
+    def ask_consul(self, _machine, _path, _body):
+        return {"status": 200, "body": '{"Results": null}'}  # no key exists
+
     def identity(self, machine):
         remote = self.remotes[machine]
         return json.loads(_identity(_droplet(machine) | remote.about, remote.secrets))
@@ -132,8 +135,6 @@ class FakeShell(FakeSsh):
 
     def call(self, machine, script, *_arguments, stdin, timeout_s):
         assert timeout_s > 0
-        if stdin == consul.SCRIPT.encode():  # no key exists
-            return RemoteResult(0, json.dumps({"status": 200, "body": '{"Results": null}'}), "")
         remote = self.remotes[machine]
         self.commands.append((machine, SCRIPT_NAMES[script]))
         if script == installer.UPLOAD_SCRIPT:

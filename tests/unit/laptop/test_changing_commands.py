@@ -27,7 +27,6 @@ from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
-from nodeagent.laptop.ssh import consul
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.volumes import problems
@@ -289,7 +288,7 @@ class Terminal:
         shell = self.laptop.shell
         shell.before_change = count
         shell.before_call = lambda node, script: (
-            count(node, script) if script == consul.SCRIPT else None
+            count(node, script) if script == "ask_consul" else None
         )
 
     @property

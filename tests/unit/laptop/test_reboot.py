@@ -51,7 +51,7 @@ def test_a_node_that_cannot_be_drained_is_left_as_it_was() -> None:
 
 def test_it_is_said_if_the_services_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     laptop = Laptop()
-    monkeypatch.setattr(laptop.shell, "_swarm_listing", lambda _: "Docker does not answer")
+    monkeypatch.setattr(laptop.shell, "swarm_listing", lambda *_: "Docker does not answer")
     run(laptop, "birch")
     assert "No server can list the services, so they are not waited for." in laptop.said
 

@@ -27,7 +27,6 @@ from nodeagent.laptop import pinning
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.swarm_report import SWARM_SCRIPT
 from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects, SwarmSnapshot
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.ssh.login import RemoteResult
@@ -89,13 +88,16 @@ class ShellToWorld(Shell):
         state = "waiting" if message else "ready"
         return json.dumps({"state": state, "sentence": message, "is_running": True})
 
+    def swarm_listing(self, server, about):
+        if self.model.has_quorum("engine"):
+            return super().swarm_listing(server, about)
+        # The model regains its quorum only when the lost servers are forgotten.
+        info = self.world.machines[server.hostname].engine.info()
+        has_leader = info is not None and not info.swarm.error
+        return {"nodes": [server.swarm_node()] * has_leader}
+
     def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
         machine = self.world.machines[node.hostname]
-        if script == SWARM_SCRIPT and not self.model.has_quorum("engine"):
-            # The model regains its quorum only when the lost servers are forgotten.
-            info = machine.engine.info()
-            has_leader = info is not None and not info.swarm.error
-            return json.dumps({"nodes": [node.swarm_node()] * has_leader})
         if script != recover.TASK_SCRIPT:
             return super()._read(node, script, arguments)
         action = json_records.load(RecoveryTask, arguments[0]).action

@@ -18,12 +18,16 @@ SOURCES = {
     "blog_web": ["/srv/blog"],
     "blog_db": ["posts"],
     "logs_ship": ["/srv"],
+    "proxy_edge": ["/var/run/docker.sock"],
+    "copy_rows": ["/var/lib/docker/volumes/rows/_data"],
 }
+WITH_PATHS = "blog_web copy_rows logs_ship"  # each may be any volume's directory on some node
 TASK_ID = "k3" * 12 + "x"
 
 
 def service(name, sources=()):
-    container = {"Mounts": [{"Source": each} for each in sources], "Env": [f"OF={name}"]}
+    mounts = [{"Type": "bind" if "/" in each else "volume", "Source": each} for each in sources]
+    container = {"Mounts": mounts, "Env": [f"OF={name}"]}
     labels = {STACK: name.partition("_")[0]}
     spec = {"Name": name, "Labels": labels, "TaskTemplate": {"ContainerSpec": container}}
     return {"ID": name, "Version": {"Index": 1}, "Spec": spec}
@@ -55,26 +59,26 @@ def listed(monkeypatch, *names):
 
     monkeypatch.setattr(on_node, "ask_engine", ask_engine)
     monkeypatch.setattr(on_node, "ask_running_engine", ask_engine)
-    monkeypatch.setattr("sys.argv", ["-", *names])
-    return json.dumps(on_node.swarm_listing())
+    return json_records.dump(on_node.swarm_listing(names))
 
 
 def test_a_template_is_not_sent_with_each_task(monkeypatch):
     text = listed(monkeypatch)
     assert text.count("OF=shop_web") == 2, "with its service, and for all of its tasks"
     tasks = json_records.load(SwarmReport, text).listing.tasks
-    assert len(tasks) == 352
+    assert len(tasks) == 452
     assert all(each.template.environment == [f"OF={each.service_id}"] for each in tasks)
 
 
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("shop", "shop_db shop_web tools_dump tools_upload"),
+        ("shop", f"{WITH_PATHS} shop_db shop_web tools_dump tools_upload"),
         ("shop_web", "shop_web"),
         ("shop_web.3", "shop_web"),
-        ("web", "blog_web logs_ship shop_web"),
-        (TASK_ID[:12], "blog_db"),
+        ("web", f"blog_db {WITH_PATHS} shop_db shop_web tools_dump tools_upload"),
+        ("proxy", "proxy_edge"),
+        (TASK_ID[:12], f"blog_db {WITH_PATHS}"),
         ("gone", "gone_web"),
         ("new", ""),
     ],

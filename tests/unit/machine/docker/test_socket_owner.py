@@ -152,7 +152,7 @@ def test_no_request_reaches_a_second_engine(machine, send):
 def test_a_listing_for_the_laptop_names_the_second_engine(machine):
     machine.start("second.service")
     Path("systemctl").write_text("#!/bin/sh\necho active\n")
-    assert "a second Engine has taken" in swarm_listing()["other_engine"]
+    assert "a second Engine has taken" in swarm_listing().other_engine
 
 
 def test_the_system_engine_is_not_checked(machine):
