@@ -109,7 +109,9 @@ def main(argv: list[str]) -> None:
         problem = str(error)
     except OSError as error:
         problem = f"{error} (fix that, then run this again: python3 {' '.join(argv)})"
-    print(f"nodeagent: could not be installed: {problem}", file=sys.stderr, flush=True)
+    if "NODEAGENT_ATTENDED" not in os.environ:  # otherwise the caller says what has failed
+        problem = f"could not be installed: {problem}"
+    print(f"nodeagent: {problem}", file=sys.stderr, flush=True)
     sys.exit(1)
 
 

@@ -131,7 +131,7 @@ class SshInstaller:
                 interval_s = 2 * progress_interval_s(self.clock.monotonic() - began)
             result = installation.result()
         if result.exit_code != 0:
-            cause = failure_cause(result).removeprefix("could not be installed: ")
+            cause = failure_cause(result)
             hint = "fix that, and run this again"
             raise HostError("install nodeagent on", target.name, cause, hint)
 

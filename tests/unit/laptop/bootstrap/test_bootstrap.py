@@ -208,7 +208,7 @@ def test_a_plan_lists_every_unreachable_machine() -> None:
 
 
 def test_a_failed_installation_is_shown_at_once_and_holds_up_no_other() -> None:
-    error = "nodeagent: could not be installed: could not install docker.io: E: no such package"
+    error = "nodeagent: could not install docker.io: E: no such package"
     lab = rig(server1=Remote({}, install_error=error))
     with pytest.raises(HostError, match=r"on server1: could not install docker\.io: E: no such"):
         lab.run()
