@@ -200,6 +200,7 @@ PUSH_LOCK = Path("/run/nodeagent-push.lock")  # on a server; not in RUN, which `
 PUSH_OLD_SPEC = PUSH / "old.yaml"  # the spec to roll back to
 PUSH_INSTALLED = PUSH / "installed"  # the digests of the specs that it has installed
 PUSH_OLD_RELEASE = PUSH / "old-release"  # the digest of the release to roll back to
+PUSH_UNPACKED = PUSH / "unpacked"  # a release that runs in place; /run may be small, or noexec
 PUSH_SWITCH = PUSH / "switch"  # data/cloud-init/switch_engine.py, and what it records
 PUSH_DRAINED = PUSH / "drained"  # names the command that has drained this node, and has to end that
 

@@ -15,13 +15,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, ParamSpec
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records
 from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import (
-    Exit,
     HostError,
     NodeagentError,
     RefusedError,
@@ -29,7 +28,7 @@ from nodeagent.core.errors import (
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.quantities import DAY_S
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, maintenance_on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import parse_or_none
@@ -44,6 +43,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import threads
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_node import CallFailed
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.disruption import ENDS_TASKS, Disruption
@@ -62,33 +62,7 @@ BRIEF_USE_S = 10.0
 RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
 IF_STUCK = "If that is stuck, end its command, and add --force to this one."
 TO_INTERRUPT = "To interrupt it, add --force."
-
-# $1 is the key of the node's drain request, $2 is "--force" or "", and $3 is our command. A drain
-# that the user requested must not be ended by us, and only Consul's "No key exists" proves that
-# there is none.
-DRAIN_SCRIPT = f"""set -eu
-umask 077
-mkdir -p {paths.PUSH}
-if [ ! -e {paths.PUSH_DRAINED} ]; then
-    if answer=$(nodeagent consul kv get "$1" 2>&1); then
-        [ -n "$2" ] || exit 0
-    elif echo "$answer" | grep -q 'No key exists'; then
-        touch {paths.PUSH_DRAINED}
-        sync {paths.PUSH}
-    else
-        echo "$answer" >&2
-        exit {Exit.WAITING:d}
-    fi
-fi
-[ ! -e {paths.PUSH_DRAINED} ] || echo "$3" >{paths.PUSH_DRAINED}
-nodeagent drain $2
-"""
-UNDRAIN_SCRIPT = f"""set -eu
-if [ -e {paths.PUSH_DRAINED} ]; then
-    nodeagent drain --back
-    rm {paths.PUSH_DRAINED}
-fi
-"""
+P = ParamSpec("P")
 
 
 @frozen_dataclass
@@ -304,15 +278,24 @@ class Maintenance:
                     self.consul.transact(Op("delete", self.keys.awaited_services))
 
     def call(
-        self, machine: Target, script: str, *arguments: str, stdin: bytes = b""
+        self,
+        machine: Target,
+        change: Callable[P, RemoteResult],
+        *arguments: P.args,
+        **keywords: P.kwargs,
     ) -> RemoteResult:
-        """Run a script that changes a machine, after confirming that we still hold the lock."""
+        """Change a machine, after confirming that we still hold the lock.
+
+        A function that fails, as on a full disk, has the same result as a program that fails.
+        """
         self.lock.confirm()
         if self._phase == "acting":
             self._phase = "acted"
-        return self.cluster.shell.call(
-            machine.ssh, script, *arguments, stdin=stdin, timeout_s=SCRIPT_TIMEOUT_S
-        )
+        node = self.cluster.shell.node(machine, timeout_s=SCRIPT_TIMEOUT_S)
+        try:
+            return node.call(change, *arguments, **keywords)
+        except CallFailed as error:
+            return RemoteResult(1, "", error.cause)
 
     # -- The maintenance lock
 
@@ -469,8 +452,8 @@ class Maintenance:
             return
         name, key = outage.machine.name, self.keys.drain_request(outage.node)
         self._show(outage, "drain it")
-        option = "--force" if self.is_forced else ""
-        result = self.call(outage.machine, DRAIN_SCRIPT, key, option, self.command)
+        drain = maintenance_on_node.drain_for_command
+        result = self.call(outage.machine, drain, self.command, key, is_forced=self.is_forced)
         if result.exit_code == 0:
             return
         problem = f"{name} could not be drained: {failure_cause(result)}"
@@ -481,7 +464,7 @@ class Maintenance:
         raise RefusedError(f"{problem}. It was not changed; correct that, or first run", force)
 
     def _undrain(self, machine: Target) -> None:
-        result = self.call(machine, UNDRAIN_SCRIPT)
+        result = self.call(machine, maintenance_on_node.undrain)
         if result.exit_code != 0:
             raise HostError("end the drain of", machine.name, failure_cause(result))
 

@@ -11,26 +11,23 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records
 from nodeagent.core.advice import advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, maintenance_on_node
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import RECORD_LIFETIME_S, Maintenance, Outage
 from nodeagent.laptop.push.lock import hold_lock
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, refuse_too_old
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op
 
-REBOOT_SCRIPT = "systemctl reboot --no-block"
-BOOT_ID_SCRIPT = f"cat {paths.BOOT_ID}"
 POLL_S = 6.0  # `ufw limit ssh` refuses the sixth connection in 30 s
 USUAL_BOOT_S = 60.0  # failed logins are not reported before this time
 
@@ -180,7 +177,7 @@ def _reboot(maintenance: Maintenance, outage: Outage, reboots: _Reboots) -> None
         maintenance.consul.transact(Op("set", key, json_records.dump(reboots)))
         boot_id = _boot_id(cluster, machine)  # an update may have rebooted it meanwhile
         with contextlib.suppress(LoginError):  # the machine may close the connection first
-            maintenance.call(machine, REBOOT_SCRIPT)
+            maintenance.call(machine, maintenance_on_node.start_reboot)
         _wait_for_other_boot(cluster, machine, boot_id, timeout_s)
     for status in cluster.watcher.watch_status(machine, maintenance.timeout_s):
         if status.state == "ready":
@@ -191,7 +188,7 @@ def _reboot(maintenance: Maintenance, outage: Outage, reboots: _Reboots) -> None
 
 
 def _boot_id(cluster: RemoteCluster, machine: Target) -> str:
-    return cluster.shell.run(machine.ssh, BOOT_ID_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+    return cluster.shell.node(machine).call(maintenance_on_node.boot_id)
 
 
 def _wait_for_other_boot(

@@ -7,26 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.progress import Progress
+from nodeagent.laptop import maintenance_on_node
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.messages import failure_cause
-from nodeagent.laptop.ssh.parallel import (
-    SCRIPT_TIMEOUT_S,
-)
+from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S, in_parallel
 from nodeagent.machine.protocols import Pki
-
-LEAVE_SCRIPT = f"[ ! -e {paths.IDENTITY} ] || nodeagent leave --timeout 600"
-STOP_SCRIPT = (
-    f"[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl disable --now {paths.AGENT_UNIT}"
-)
-# The arguments are those of `reset`. The launcher is the last file that it removes.
-RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
-[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets --yes "$@"
-"""
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_node import RemoteNode
 
 
 def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
@@ -38,14 +29,31 @@ def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> N
 def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
     save_keys(cluster, [machine], pki)
     cluster.say(Progress.of(machine.name, "leave the cluster"))
-    run_script(cluster, machine, LEAVE_SCRIPT)
+    node = _node(cluster, machine)
+    _check(machine, node.call(maintenance_on_node.leave_cluster))
     cluster.say(Progress.of(machine.name, "remove nodeagent"))
-    run_script(cluster, machine, RESET_SCRIPT)
+    _check(machine, node.call(maintenance_on_node.remove_nodeagent, is_forced=False))
 
 
-def run_script(cluster: RemoteCluster, machine: Target, script: str, *arguments: str) -> None:
-    """Run a script; raises RefusedError if the user must act there, and otherwise HostError."""
-    result = cluster.shell.call(machine.ssh, script, *arguments, timeout_s=SCRIPT_TIMEOUT_S)
+def reset_all(cluster: RemoteCluster, machines: Sequence[Target]) -> None:
+    def stop(machine: Target) -> None:
+        _check(machine, _node(cluster, machine).call(maintenance_on_node.disable_agent))
+
+    def reset(machine: Target) -> None:
+        node = _node(cluster, machine)
+        _check(machine, node.call(maintenance_on_node.remove_nodeagent, is_forced=True))
+        cluster.say(Progress.of(machine.name, "nodeagent is removed"))
+
+    in_parallel(stop, machines)  # first, or the last agents would try to repair the cluster
+    in_parallel(reset, machines)
+
+
+def _node(cluster: RemoteCluster, machine: Target) -> RemoteNode:
+    return cluster.shell.node(machine, timeout_s=SCRIPT_TIMEOUT_S, operation="continue on")
+
+
+def _check(machine: Target, result: RemoteResult) -> None:
+    """Raise RefusedError if the user must act there, and HostError for any other failure."""
     cause = failure_cause(result)
     if result.exit_code == Exit.BLOCKED:
         raise RefusedError(f"on {machine.name} ({machine.login.command_line()}): {cause}")

@@ -15,7 +15,7 @@ from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.progress import Done, Progress
+from nodeagent.core.progress import Done
 from nodeagent.laptop import disruption, encryption, last_backup, remove
 from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
@@ -27,9 +27,8 @@ from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.status import find_unlisted_nodes
-from nodeagent.laptop.teardown import RESET_SCRIPT, STOP_SCRIPT, run_script, save_keys
+from nodeagent.laptop.teardown import reset_all, save_keys
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared.disruption import Disruption
@@ -75,7 +74,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         if _adopted(nodes):
             _undo_adoption(pusher, nodes, lock, is_forced=request.is_forced)
         else:
-            _reset_all(cluster, list(nodes))
+            reset_all(cluster, list(nodes))
     key = ", with the cluster's key" if renewal.are_secrets_saved(directory, pusher.pki) else ""
     cluster.say(Done(f"nodeagent is removed from all these machines. {directory.path} stays{key}."))
     return Exit.OK
@@ -204,14 +203,3 @@ def _undo_adoption(
     ssh = Bootstrap(directory, cluster.client, WebFetcher(), pusher.pki, cluster.clock, cluster.say)
     adopter = Adopter(ssh, directory.cluster_name(), cluster.say)
     adopter.undo_adoption(adopter.survey(_adopted(states), finds_others=False))
-
-
-def _reset_all(cluster: RemoteCluster, machines: Sequence[Target]) -> None:
-    # All agents stop first, or the last ones would try to repair the cluster.
-    in_parallel(lambda each: run_script(cluster, each, STOP_SCRIPT), machines)
-
-    def reset(machine: Target) -> None:
-        run_script(cluster, machine, RESET_SCRIPT, "--force")
-        cluster.say(Progress.of(machine.name, "nodeagent is removed"))
-
-    in_parallel(reset, machines)

@@ -1,23 +1,23 @@
-"""The simulated machines of the laptop's tests do what the real scripts of `push` do.
+"""The simulated machines of the laptop's tests do what the real functions of `push` do.
 
-Random sequences of verbs are played. At each script, the machine's files are written to a
-directory, and a real shell runs the script there. Exit code and files have to be those of the
-simulation. Only the programs that the scripts call on a node are stand-ins.
+Random sequences of commands are played. At each call, the machine's files are written to a
+directory, and the real function runs there. Exit code and files have to be those of the simulation.
+Only the programs that the functions start on a node are stand-ins.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 import shutil
-import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.laptop import maintenance
-from nodeagent.laptop.push import node
+from nodeagent.laptop import maintenance_on_node
+from nodeagent.laptop.push import push_on_node
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Shell
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
@@ -31,6 +31,13 @@ FILES = {
     "installed_digests": paths.PUSH_INSTALLED,
     "changed_json": paths.PUSH_CHANGED,
 }
+FUNCTIONS = (
+    push_on_node.begin_push,
+    maintenance_on_node.drain_for_command,
+    push_on_node.install_spec,
+    maintenance_on_node.undrain,
+    push_on_node.finish_push,
+)
 REQUEST = Path("/drain-request")  # in place of the key in Consul
 NODEAGENT = f"""#!/bin/sh
 case "$*" in
@@ -61,29 +68,28 @@ def files_of(node: Node) -> dict[Path, str]:
     return files
 
 
-def really_run(
-    home: Path,
-    node: Node,
-    script: str,
-    arguments: tuple[str, ...],
-    stdin: bytes,
-    *,
-    has_quorum: bool,
-) -> tuple[int, dict[Path, str]]:
-    """Return the script's exit code, and all files that it leaves."""
+def really_run(home, node, function, arguments, *, has_quorum):
+    """Return the function's exit code, and all files that it leaves."""
     root = home / "root"
     shutil.rmtree(root, ignore_errors=True)
     for directory in (paths.SPEC.parent, paths.PUSH, paths.RUN.parent):
         Path(f"{root}{directory}").mkdir(parents=True)
-        script = script.replace(f"{directory}", f"{root}{directory}")
     for path, text in files_of(node).items():
         Path(f"{root}{path}").write_text(text)
-    environment = {"PATH": f"{home}/bin:/usr/bin:/bin", "ROOT": str(root)}
-    environment |= {"UNKNOWN_KEY": node.unknown_key, "REFUSES_DRAIN": "yes" * node.refuses_drain}
-    environment["HAS_QUORUM"] = "yes" * has_quorum
-    done = subprocess.run(["sh", "-c", script, "sh", *arguments], input=stdin, env=environment)
+    with pytest.MonkeyPatch.context() as patch:
+        for name, path in list(vars(paths).items()):
+            if name.startswith("PUSH") or name in ("SPEC", "RUN"):
+                patch.setattr(paths, name, Path(f"{root}{path}"))
+        patch.setattr(paths, "LAUNCHER", home / "bin/nodeagent")
+        patch.setenv("PATH", f"{home}/bin:/usr/bin:/bin")
+        patch.setenv("ROOT", str(root))
+        patch.setenv("UNKNOWN_KEY", node.unknown_key)
+        patch.setenv("REFUSES_DRAIN", "yes" * node.refuses_drain)
+        patch.setenv("HAS_QUORUM", "yes" * has_quorum)
+        names = inspect.signature(function).parameters
+        result = function(**dict(zip(names, arguments, strict=True)))
     left = {"/" / file.relative_to(root): file for file in root.rglob("*") if file.is_file()}
-    return done.returncode, {path: file.read_text() for path, file in left.items()}
+    return result.exit_code, {path: file.read_text() for path, file in left.items()}
 
 
 @pytest.fixture(autouse=True)
@@ -96,41 +102,28 @@ def _programs(tmp_path: Path) -> None:
 
 def test_an_error_of_consul_does_not_make_the_owners_drain_ours(tmp_path: Path) -> None:
     drained = Node("alder", "10.0.0.1", drained_by="owner")
-    empty_archive = bytes(10240)
-    result = really_run(
-        tmp_path, drained, maintenance.DRAIN_SCRIPT, ("key", ""), empty_archive, has_quorum=False
-    )
+    drain, arguments = maintenance_on_node.drain_for_command, ("push", "key", False)
+    result = really_run(tmp_path, drained, drain, arguments, has_quorum=False)
     assert result == (Exit.WAITING, files_of(drained))
 
 
-def test_each_script_of_a_push_does_what_its_copy_does(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_each_function_of_a_push_does_what_its_copy_does(monkeypatch, tmp_path):
     use_simulated_adapters(monkeypatch, tmp_path)
-    names = {
-        node.BEGIN_SCRIPT: "begin",
-        maintenance.DRAIN_SCRIPT: "drain",
-        node.INSTALL_SCRIPT: "install",
-        maintenance.UNDRAIN_SCRIPT: "undrain",
-        node.FINISH_SCRIPT: "finish",
-    }
-    simulate, compared, differences = Shell._change, Counter[str](), []
+    compared, differences = set(), []
 
-    def both(
-        shell: Shell, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes
-    ) -> int:
-        if script not in names:
-            return simulate(shell, node, script, arguments, stdin)
+    def both(function, simulate, shell, node, *arguments):
         has_quorum = shell.model.has_quorum("consul")
-        real = really_run(tmp_path, node, script, arguments, stdin, has_quorum=has_quorum)
-        exit_code = simulate(shell, node, script, arguments, stdin)
-        compared[names[script]] += 1
-        if real != (exit_code, files_of(node)):
-            differences.append((names[script], arguments, real, (exit_code, files_of(node))))
-        return exit_code
+        real = really_run(tmp_path, node, function, arguments, has_quorum=has_quorum)
+        result = simulate(shell, node, *arguments)
+        compared.add(function)
+        if real != (result.exit_code, files_of(node)):
+            differences.append((function, arguments, real, (result.exit_code, files_of(node))))
+        return result
 
-    monkeypatch.setattr(Shell, "_change", both)
+    for function in FUNCTIONS:
+        method = functools.partial(both, function, getattr(Shell, function.__name__))
+        monkeypatch.setattr(Shell, function.__name__, lambda *given, run=method: run(*given))
     for seed in range(SEEDS):
         Sequencer(seed, monkeypatch).play()
     assert differences[:1] == []
-    assert compared.keys() == set(names.values())
+    assert compared == set(FUNCTIONS)

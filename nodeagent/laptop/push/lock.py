@@ -16,27 +16,13 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.machine.protocols import RemoteSession
-from nodeagent.machine.ssh.login import SESSION_KEEPALIVE_S
+from nodeagent.machine.ssh import stream_lock
+from nodeagent.machine.ssh.calls import KEEPALIVE_S
+from nodeagent.machine.ssh.remote_node import Stream
 from nodeagent.shared.maintenance_lock import describe_user
 
-EXPIRY_S = 6 * SESSION_KEEPALIVE_S
+EXPIRY_S = 6 * KEEPALIVE_S
 ANSWER_TIMEOUT_S = 30.0  # ssh connects within 10 s
-# $1 is the lock file, which contains the name of its last holder, and $2 is our name. $3 is "again"
-# if we lost the lock, in which case nobody else may have held it since. $4 is the expiry in
-# seconds. flock waits briefly for the session of a command that has just been killed.
-LOCK_SCRIPT = """
-umask 077
-exec 9>>"$1"
-if ! flock -w 2 9 || { [ "$3" = again ] && [ -s "$1" ] && [ "$(cat "$1")" != "$2" ]; }; then
-    echo "taken $(cat "$1")"
-    exit
-fi
-printf '%s\\n' "$2" >"$1"
-while line=$(timeout "$4" sh -c 'read -r line && echo "$line"'); do
-    [ -z "$line" ] || echo held
-done
-"""
 
 
 class PushLock:
@@ -45,7 +31,7 @@ class PushLock:
     def __init__(self, cluster: RemoteCluster, left_out: Sequence[Target] = ()) -> None:
         self._cluster = cluster
         self.left_out = left_out  # machines that the user has declared down
-        self._sessions: dict[Target, RemoteSession] = {}
+        self._sessions: dict[Target, Stream[str | None]] = {}
         self._mutex = threading.Lock()
         self.id = secrets.token_hex(4)
         self.owner = describe_user(cluster.clock.now())
@@ -76,22 +62,22 @@ class PushLock:
 
     def _confirm_on(self, server: Target) -> None:
         with contextlib.suppress(HostError):
-            if self._sessions[server].ask(timeout_s=ANSWER_TIMEOUT_S) == "held":
+            if self._sessions[server].ask(timeout_s=ANSWER_TIMEOUT_S) is None:
                 return
         self._sessions.pop(server).close()  # the server has rebooted, or this computer has slept
         self._open(server, is_again=True)
 
     def _open(self, server: Target, *, is_again: bool) -> None:
         name = f"{self.owner}, process {os.getpid()}, id {self.id}"
-        arguments = (str(paths.PUSH_LOCK), name, "again" if is_again else "", str(EXPIRY_S))
+        node = self._cluster.shell.node(server, timeout_s=ANSWER_TIMEOUT_S, operation="lock")
+        session = node.stream(
+            stream_lock.hold, str(paths.PUSH_LOCK), name, is_again=is_again, expiry_s=EXPIRY_S
+        )
         with contextlib.ExitStack() as on_failure:
-            session = self._cluster.shell.open_session(server.ssh, LOCK_SCRIPT, *arguments)
             on_failure.callback(session.close)
-            answer = session.ask(timeout_s=ANSWER_TIMEOUT_S)
-            if answer.startswith("taken "):
-                raise _taken_error(one_line(answer.removeprefix("taken ")[:200]), is_again=is_again)
-            if answer != "held":
-                raise HostError("lock", server.name, "unclear answer")
+            holder = session.ask(timeout_s=ANSWER_TIMEOUT_S)
+            if holder is not None:
+                raise _taken_error(one_line(holder[:200]), is_again=is_again)
             self._sessions[server] = session
             on_failure.pop_all()
 

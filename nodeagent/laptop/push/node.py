@@ -8,11 +8,11 @@ computer with the cluster directory can resume the push.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, ParamSpec
 
 from nodeagent.core import paths
 from nodeagent.core.advice import advise
@@ -21,114 +21,20 @@ from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError,
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.maintenance import UNDRAIN_SCRIPT, Maintenance, Outage
+from nodeagent.laptop.maintenance import Maintenance, Outage
+from nodeagent.laptop.push import push_on_node
 from nodeagent.laptop.push.plan import NodePlan, describe_sources, in_place_of_spec
 from nodeagent.laptop.push.serial import Push, changed_text
 from nodeagent.laptop.services import ServicesDown
-from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.messages import failure_cause
-from nodeagent.laptop.ssh.parallel import MAX_PARALLEL, SCRIPT_TIMEOUT_S
-from nodeagent.laptop.user_data import (
-    BOOTSTRAP_SCRIPT,
-    DOCKER_KEY,
-    StagedFile,
-    read_data_file,
-    tar_archive,
-)
+from nodeagent.laptop.ssh.parallel import MAX_PARALLEL
+from nodeagent.laptop.user_data import BOOTSTRAP_SCRIPT, DOCKER_KEY, read_data_file
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.engine_packages import PACKAGE_BY_SOURCE, SETTING, Source
 
-UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec
-
-
-def _preamble(parent: Path) -> str:
-    """Return the beginning of a script that stops at the first error.
-
-    It unpacks its standard input, a tar archive, into a working directory below `parent`.
-    """
-    return f"""set -eu
-umask 077
-mkdir -p {paths.PUSH}
-work=$(mktemp -d {parent}/nodeagent-push.XXXXXX)
-trap 'rm -rf "$work" {UNPACKED_RELEASE}' EXIT
-trap 'exit 1' HUP INT PIPE TERM
-cd "$work"
-tar -x --no-same-owner
-"""
-
-
-_PREAMBLE = _preamble(paths.PUSH)  # from where a file can be renamed into place
-_PREAMBLE_FOR_KEYS = _preamble(paths.RUN.parent)  # in memory, so that a power cut leaves none
-# Exits unless the node's spec has the SHA-256 $1.
-_CHECK_UNCHANGED = f"""
-if [ "$(sha256sum <{paths.SPEC})" != "$1  -" ]; then
-    echo "its spec has been edited since this push began" >&2
-    exit {Exit.BLOCKED:d}
-fi
-"""
-# $2 is "validate" if the installed release has to accept the new spec. The old spec is moved last,
-# since it marks a push as under way.
-BEGIN_SCRIPT = f"""{_PREAMBLE}{_CHECK_UNCHANGED}
-[ "$2" != validate ] || nodeagent validate node.yaml >/dev/null
-sync ./*
-mv old-release {paths.PUSH_OLD_RELEASE}
-mv old.yaml {paths.PUSH_OLD_SPEC}
-sync {paths.PUSH}
-"""
-# Without apt, the agent reports which package to install.
-NFTABLES_SCRIPT = """
-command -v apt-get >/dev/null || exit 0
-export DEBIAN_FRONTEND=noninteractive
-apt-get -q update >/dev/null 2>&1
-apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends nftables >/dev/null
-"""
+P = ParamSpec("P")
 SWITCH_FILES = (DOCKER_KEY, BOOTSTRAP_SCRIPT, "cloud-init/switch_engine.py")
-# In these two, $1 is the Engine's new package.
-DOWNLOAD_ENGINE_SCRIPT = f"""{_PREAMBLE}
-sync ./*
-mkdir -p {paths.PUSH_SWITCH}
-mv ./* {paths.PUSH_SWITCH}
-umask 022
-python3 -B {paths.PUSH_SWITCH}/switch_engine.py download "$1" >/dev/null
-"""
-# In a unit, so that dpkg is not killed if the connection is lost. If the unit is killed,
-# systemd-run exits with 255, which would be taken for an error of ssh.
-SWITCH_ENGINE_SCRIPT = f"""cd {paths.PUSH_SWITCH} || exit
-systemd-run --quiet --wait --collect --property=StandardError=append:"$PWD/errors.$$" \\
-    python3 -B "$PWD/switch_engine.py" install "$1"
-code=$?
-cat errors.$$ >&2
-rm -f errors.$$
-[ $code -le 1 ] || echo "the installation was interrupted" >&2
-[ $code = 0 ]
-"""
-# $2 is the file of the release to install, or "" for the installed one. `systemctl start` waits for
-# the restart that `install` has requested, so that any later status is that of the new agent.
-INSTALL_SCRIPT = f"""{_PREAMBLE_FOR_KEYS}{_CHECK_UNCHANGED}
-sha256sum <node.yaml >>{paths.PUSH_INSTALLED}
-sync {paths.PUSH_INSTALLED} {paths.PUSH}
-release=$2
-set -- install --spec node.yaml
-[ ! -e secrets.json ] || set -- "$@" --secrets secrets.json
-if [ -n "$release" ]; then
-    rm -rf {UNPACKED_RELEASE}
-    mkdir {UNPACKED_RELEASE}
-    SHIV_ROOT={UNPACKED_RELEASE} python3 "$release" "$@"
-else
-    nodeagent "$@"
-fi
-systemctl start {paths.AGENT_UNIT}
-"""
-# Every push runs this last, so that no node is left drained. The old spec is removed before the new
-# base is written: together, they would look like a local edit.
-FINISH_SCRIPT = f"""{_PREAMBLE}{UNDRAIN_SCRIPT}{_CHECK_UNCHANGED}
-[ ! -e changed.json ] || {{ sync changed.json; mv changed.json {paths.PUSH_CHANGED}; }}
-rm -f {paths.PUSH_OLD_SPEC}
-sync {paths.PUSH}
-rm -f {paths.PUSH_INSTALLED} {paths.PUSH_OLD_RELEASE}
-[ ! -e pushed.yaml ] || {{ sync pushed.yaml; mv pushed.yaml {paths.PUSHED_SPEC}; }}
-"""
 
 
 @dataclass
@@ -205,30 +111,27 @@ class NodePush:
     def record_base(self) -> None:
         """Finish the push on the node, and record the directory's settings there as the base."""
         changed = changed_text(self.cluster.directory, self.plan, self.push)
-        files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
-        self._finish(self.plan.new_text, files)
+        self._finish(self.plan.new_text, self.plan.base_text, changed)
         self.is_done = True
 
-    def _finish(self, spec_text: str, files: Mapping[str, str] | None = None) -> None:
-        self._run(FINISH_SCRIPT, node_state.spec_digest(spec_text), files=files)
+    def _finish(self, spec_text: str, base: str | None = None, changed: str | None = None) -> None:
+        self._check(self._call(push_on_node.finish_push, spec_text, base, changed))
 
     def _begin(self) -> None:
         plan = self.plan
         if plan.needs_nftables:
             self._show_progress("install the package nftables")
-            self._run(NFTABLES_SCRIPT)
+            self._check(self._call(push_on_node.install_nftables))
         if plan.release is not None:
             release = plan.release
             destination = paths.release(release.sha256)
             self.cluster.installer.upload(plan.machine, release.file, destination, release.sha256)
-        files = {
-            "node.yaml": plan.new_text,
-            "old.yaml": plan.old_text,
-            "old-release": plan.state.confirmed_release,
-        }
-        check = "validate" if plan.release is None else ""
         result = self._call(
-            BEGIN_SCRIPT, node_state.spec_digest(plan.state.spec), check, files=files
+            push_on_node.begin_push,
+            plan.state.spec,
+            plan.old_text,
+            plan.state.confirmed_release,
+            spec_to_validate=plan.new_text if plan.release is None else None,
         )
         if result.exit_code != 0:
             hint = "; if its nodeagent is too old for that, add --upgrade"
@@ -244,7 +147,7 @@ class NodePush:
         package = PACKAGE_BY_SOURCE[source]
         self._show_progress(f"download {package}")
         files = {Path(name).name: read_data_file(name) for name in SWITCH_FILES}
-        result = self._call(DOWNLOAD_ENGINE_SCRIPT, package, files=files)
+        result = self._call(push_on_node.download_engine, package, files)
         if result.exit_code != 0:
             raise RefusedError(f"{self.plan.machine.name} was not changed: {failure_cause(result)}")
 
@@ -252,7 +155,7 @@ class NodePush:
         """Replace Docker's packages; raises HostError, and the node then stays out of service."""
         package = PACKAGE_BY_SOURCE[source]
         self._show_progress(f"install {package}")
-        result = self._call(SWITCH_ENGINE_SCRIPT, package)
+        result = self._call(push_on_node.switch_engine, package)
         if result.exit_code != 0:
             hint = f"fix that and push again; {_describe_way_back(source)}"
             action = f"install {package} on"
@@ -269,12 +172,10 @@ class NodePush:
         return "" if result.exit_code == 0 else failure_cause(result)
 
     def _install(self, text: str, present_text: str, release: str) -> RemoteResult:
-        files = {"node.yaml": text}
+        secrets = None
         if text == self.plan.new_text and self.plan.is_promotion and self.plan.new.is_secured:
-            files["secrets.json"] = self._servers_secrets().reveal()
-        return self._call(
-            INSTALL_SCRIPT, node_state.spec_digest(present_text), release, files=files
-        )
+            secrets = self._servers_secrets().reveal()
+        return self._call(push_on_node.install_spec, present_text, text, release, secrets)
 
     def _servers_secrets(self) -> Secret:
         """Return the text of secrets.json for a node that becomes a server."""
@@ -308,9 +209,7 @@ class NodePush:
         digest = plan.state.confirmed_release
         if plan.release is not None and re.fullmatch("[0-9a-f]{64}", digest):
             old_release = str(paths.release(digest))
-        present_text = self.cluster.shell.run(
-            plan.machine.ssh, f"cat {paths.SPEC}", timeout_s=SCRIPT_TIMEOUT_S
-        )
+        present_text = self.cluster.shell.node(plan.machine).call(push_on_node.read_spec)
         failure = "its spec has been edited meanwhile"
         if present_text in (plan.state.spec, plan.new_text):
             result = self._install(plan.old_text, present_text, old_release)
@@ -331,17 +230,13 @@ class NodePush:
         )
 
     def _call(
-        self, script: str, *arguments: str, files: Mapping[str, str] | None = None
+        self, step: Callable[P, RemoteResult], *arguments: P.args, **keywords: P.kwargs
     ) -> RemoteResult:
-        """Run one of this module's scripts, with these files in its working directory."""
         self._raise_if_interrupted()
-        staged = [StagedFile(name, 0o600, text) for name, text in (files or {}).items()]
-        archive = tar_archive(staged).reveal().encode("latin-1")
-        return self.maintenance.call(self.plan.machine, script, *arguments, stdin=archive)
+        return self.maintenance.call(self.plan.machine, step, *arguments, **keywords)
 
-    def _run(self, script: str, *arguments: str, files: Mapping[str, str] | None = None) -> None:
-        """As `_call`, for a script that has to succeed; raises HostError."""
-        result = self._call(script, *arguments, files=files)
+    def _check(self, result: RemoteResult) -> None:
+        """Raise HostError if a step has failed."""
         if result.exit_code != 0:
             raise HostError("push to", self.plan.machine.name, failure_cause(result), "push again")
 

@@ -16,29 +16,21 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan, describe_change
+from nodeagent.laptop.push.push_on_node import record_serials
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.spec import editing
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
 MAX_SERIAL = 10**9  # a higher serial from a node is ignored
 _ID = "[0-9a-f]{1,32}"
-# $1 is the size of the record, which comes on standard input.
-RECORD_SCRIPT = f"""set -eu
-umask 077
-mkdir -p {paths.PUSH}
-cat >{paths.PUSH_SERIALS}.new
-[ "$(wc -c <{paths.PUSH_SERIALS}.new)" = "$1" ]
-sync {paths.PUSH_SERIALS}.new
-mv {paths.PUSH_SERIALS}.new {paths.PUSH_SERIALS}
-"""
 
 
 @frozen_dataclass
@@ -126,12 +118,10 @@ def begin_serial(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLo
         _write(directory, last)
         return last
     push = Push(last.serial + 1, lock.id, lock.owner)
-    text = json_records.dump(_LastPushes(by_node | dict.fromkeys(changing, push))).encode()
+    text = json_records.dump(_LastPushes(by_node | dict.fromkeys(changing, push)))
     lock.confirm()
     in_parallel(
-        lambda server: cluster.shell.run(
-            server.ssh, RECORD_SCRIPT, str(len(text)), stdin=text, timeout_s=COMMAND_TIMEOUT_S
-        ),
+        lambda server: cluster.shell.node(server, operation="set up").call(record_serials, text),
         [plan.machine for plan in plans if plan.machine.role == "server"],
     )
     _write(directory, push)

@@ -22,9 +22,9 @@ from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import pinning, volumes
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import PushLock, hold_lock
-from nodeagent.laptop.push.node import UNPACKED_RELEASE
 from nodeagent.laptop.push.plan import PLAN_ENDING, Release, desired_specs
 from nodeagent.laptop.push.push import Pusher, Rollout
+from nodeagent.laptop.recover import on_node
 from nodeagent.laptop.recover.plan import Situation, Tasks
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh.cluster import RemoteCluster, refuse_too_old
@@ -35,6 +35,7 @@ from nodeagent.laptop.status import ask_cluster_state
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process.command_output import merge_lines
+from nodeagent.machine.ssh import remote_node
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.records.kv_keys import keys_of
@@ -55,13 +56,6 @@ TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip
 UNLISTED_TIMEOUT_S = 60.0  # for nodes that are not in the list to return without help
 POLL_S = 3.0
 SURVEY_TIMEOUT_S = 120.0
-# $1 is the task. $2 is the file of this computer's release, if the installed one is too old; the
-# next push removes what that unpacks.
-TASK_SCRIPT = f"""
-[ -n "$2" ] || exec {paths.LAUNCHER} recovery-task "$1"
-SHIV_ROOT={UNPACKED_RELEASE} exec python3 "$2" recovery-task "$1"
-"""
-RELAYED_TASK_SCRIPT = "exec 2>&1" + TASK_SCRIPT  # so that an error is shown with its node's name
 
 
 @frozen_dataclass
@@ -469,11 +463,10 @@ class Recovery:
     def _ask(self, action: Action, machine: Target) -> Survey:
         """Return a node's survey. It is retried, because a daemon may be starting or slow."""
         clock = self.cluster.clock
+        node = self.cluster.shell.node(machine, timeout_s=SURVEY_TIMEOUT_S, operation="survey")
         for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ANSWER_TIMEOUT_S):
             arguments = self._arguments(machine, RecoveryTask(action))
-            answer = self.cluster.shell.call(
-                machine.ssh, TASK_SCRIPT, *arguments, timeout_s=SURVEY_TIMEOUT_S
-            )
+            answer = node.call(on_node.run_survey, *arguments)
             survey = json_records.parse(Survey, answer.output)
             if survey is not None:
                 return survey
@@ -516,7 +509,7 @@ class Recovery:
         if not tasks:
             return
         lock.confirm()
-        producers = {each.name: partial(self._attach, each, task) for each, task in tasks.items()}
+        producers = {each.name: partial(self._follow, each, task) for each, task in tasks.items()}
         last_lines = dict.fromkeys(producers, "it has printed nothing")
         errors = []
         for name, event in merge_lines(producers):
@@ -529,11 +522,11 @@ class Recovery:
         if errors:
             raise errors[0]
 
-    def _attach(self, machine: Target, task: RecoveryTask, output: BinaryIO) -> int:
-        arguments = self._arguments(machine, task)
-        return self.cluster.shell.attach(
-            machine.ssh, RELAYED_TASK_SCRIPT, *arguments, output=output
+    def _follow(self, machine: Target, task: RecoveryTask, output: BinaryIO) -> int:
+        pipe = self.cluster.shell.node(machine).pipe(
+            on_node.run_task, *self._arguments(machine, task)
         )
+        return remote_node.copy(pipe, output)
 
     def _arguments(self, machine: Target, task: RecoveryTask) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import field
 
 from nodeagent.core import json_records
 from nodeagent.core.advice import Advice, advise
@@ -14,46 +12,17 @@ from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, read_record, refuse_too_old
+from nodeagent.laptop.push.push_on_node import spec_digest
+from nodeagent.laptop.ssh import state_on_node
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, refuse_too_old
 from nodeagent.laptop.ssh.readiness import NodeStatus
-from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.maintenance_lock import command_to_finish, draining_command
 from nodeagent.shared.records.swarm_records import Adoption
 
-INSPECT_SCRIPT = script_for(on_node.node_state)
-
 
 @frozen_dataclass
-class NodeState:
-    """What a machine reports. A field with a file's text is "" if the file does not exist."""
-
-    processor: str
-    is_installed: bool
-    spec: str = field(repr=False)
-    hostname: str = ""  # its name in the cluster; machines.txt may use another
-    pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
-    old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
-    installed_digests: str = ""
-    changed_json: str = ""  # these two are for `laptop/push/serial.py`
-    serials_json: str = ""
-    is_drained_by_push: bool = False
-    drained_marker: str = ""  # see `draining_command`
-    backup_bytes: int = 0
-    release: str = ""  # the digest of the installed release's file
-    old_release: str = ""
-    version_line: str = ""  # as `nodeagent --version` prints it; the build only `with_version`
-    status_json: str = ""
-    adoption_json: str = ""
-    is_paused: bool = False
-    is_classic: bool = False
-    engine_version: str = ""
-    engine_package: str = ""  # "" unless it is one that `engine.packages` can choose
-    switching_to: str = ""  # the package that an unfinished switch installs
-    has_autolock: bool = False  # only a manager knows
-    is_swarm_leader: bool = False
-    lacks_nft: bool = False
-    boot_id: str = ""
+class NodeState(state_on_node.ReportedState):
+    """A machine's report about itself, and what follows from it."""
 
     @property
     def is_node(self) -> bool:
@@ -102,11 +71,6 @@ class NodeState:
         return adoption is not None and adoption.is_as_found
 
 
-def spec_digest(text: str) -> str:
-    """Return the SHA-256 of a spec's file."""
-    return hashlib.sha256(text.encode("utf-8", "replace")).hexdigest()
-
-
 def read_states(
     cluster: RemoteCluster, machines: Sequence[Target], *, with_version: bool = False
 ) -> dict[Target, NodeState | HostError]:
@@ -115,10 +79,12 @@ def read_states(
     Prints a notice for each node that an interrupted command has left drained. Raises RefusedError
     for a server whose release is too old.
     """
-    options = ["--version"] if with_version else []
-    answers = cluster.on_each(
-        lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState, *options), machines
-    )
+
+    def read(machine: Target) -> NodeState:
+        node = cluster.shell.node(machine)
+        return NodeState(**vars(node.call(state_on_node.node_state, with_version=with_version)))
+
+    answers = cluster.on_each(read, machines)
     for machine, state in answered(answers).items():
         if state.is_node and machine.role == "server":
             refuse_too_old(cluster, machine.name, state.version)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -9,13 +10,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh.login import RemoteResult
 
 COMMAND_NOT_FOUND = 127  # as in a shell
+SUCCESS = RemoteResult(0, "", "")
 _TIMEOUT_S = 20
 _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in /proc/net
 
@@ -26,10 +29,17 @@ def ping() -> None:
 
 def run_nodeagent(words: Sequence[str], stdin: bytes = b"") -> RemoteResult:
     """Run the machine's own release of nodeagent."""
+    return run_to_end(paths.LAUNCHER, *words, stdin=stdin)
+
+
+def run_to_end(*words: object, stdin: bytes = b"", directory: str | None = None) -> RemoteResult:
+    """Run a program without a time limit. It continues if the user's command ends."""
+    command = [str(word) for word in words]
     try:
-        ended = subprocess.run([paths.LAUNCHER, *words], input=stdin, capture_output=True)
+        ended = subprocess.run(command, input=stdin, cwd=directory, capture_output=True)
     except FileNotFoundError:
-        return RemoteResult(COMMAND_NOT_FOUND, "", "nodeagent is not installed")
+        name = os.path.basename(command[0])
+        return RemoteResult(COMMAND_NOT_FOUND, "", f"{name} is not installed")
     output, errors = (each.decode("utf-8", "replace") for each in (ended.stdout, ended.stderr))
     code = ended.returncode
     return RemoteResult(code if code >= 0 else 128 - code, output, errors)
@@ -43,6 +53,19 @@ def become(command: Sequence[str]) -> NoReturn:
     except FileNotFoundError:
         print(os.path.basename(command[0]), "is not installed", file=sys.stderr, flush=True)
         os._exit(COMMAND_NOT_FOUND)
+
+
+@contextlib.contextmanager
+def staged(files: Mapping[str, str]) -> Iterator[str]:
+    """Yield a private directory with these files. It is in memory, so a power cut leaves none."""
+    from tempfile import TemporaryDirectory  # it is slow to load
+
+    with TemporaryDirectory(prefix="nodeagent-push.", dir=paths.RUN.parent) as directory:
+        for name, text in files.items():
+            file = Path(directory, name)
+            file.touch(0o600)
+            file.write_text(text, "utf-8", "surrogateescape")
+        yield directory
 
 
 def has_ufw() -> bool:

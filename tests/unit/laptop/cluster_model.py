@@ -20,7 +20,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import SpecError
 from nodeagent.laptop.bootstrap.on_node import Facts
 from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
-from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.laptop.push.push_on_node import spec_digest
 from nodeagent.laptop.ssh.shell import MachineIdentity
 from nodeagent.machine.model import ABSENT, Entry, Interface, Op
 from nodeagent.shared.maintenance_lock import MaintenanceLock
@@ -111,10 +111,10 @@ class Node:
             self.release, "0.8.0 (build beef)"
         )
 
-    def state(self) -> str:
+    def state(self):
         names = ["spec", "pushed_spec", "old_spec", "installed_digests", "release", "old_release"]
         names += ["changed_json", "serials_json", "is_installed", "hostname"]
-        return json.dumps(
+        return (
             {name: getattr(self, name) for name in names}
             | {"processor": "x86_64", "status_json": self.status, "boot_id": str(self.boots)}
             | {"is_drained_by_push": self.drained_by == "push"}

@@ -1,7 +1,7 @@
-"""Machines in memory that do what the scripts of the laptop's commands say, and that laptop.
+"""Machines in memory that answer the calls of the laptop's commands, and that laptop.
 
-tests/contract/test_push_scripts.py holds them to the scripts of `push`, and tests/journeys/laptop
-runs all scripts on real machines.
+tests/contract/test_push_scripts.py holds them to the real functions of `push`, and
+tests/journeys/laptop runs all functions on real machines.
 """
 
 from __future__ import annotations
@@ -18,21 +18,19 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import maintenance, reboot, remove, teardown
+from nodeagent.laptop import remove
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock, serial
-from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import installer, node_state
+from nodeagent.laptop.ssh import installer
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.probe_on_node import ProbeReport
 from nodeagent.machine.model import Op
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.ssh.remote_programs import SUCCESS
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
@@ -57,30 +55,17 @@ class Program(PosixPath):
 
 
 NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.8.0", "beef")
+#: The functions that change a machine.
+CHANGES = {
+    *("record_serials", "begin_push", "install_spec", "finish_push"),
+    *("install_nftables", "download_engine", "switch_engine"),
+    *("drain_for_command", "undrain", "start_reboot"),
+    *("leave_cluster", "disable_agent", "remove_nodeagent"),
+}
 
 
 class Killed(BaseException):
     """The owner's computer has lost power."""
-
-
-@dataclass
-class LockSession:
-    """What LOCK_SCRIPT does; tests/contract/test_push_lock.py runs the real one."""
-
-    node: Node
-    refusal: str = ""
-
-    def ask(self, *, timeout_s: float) -> str:
-        assert timeout_s > 0
-        if self.refusal:
-            return self.refusal
-        if not self.node.is_up or self.node.lock_session is not self:
-            raise HostError("run a command on", self.node.hostname, "its session gives no answer")
-        return "held"
-
-    def close(self) -> None:
-        if self.node.lock_session is self:
-            self.node.lock_session = None
 
 
 @dataclass
@@ -89,7 +74,7 @@ class Shell(FakeSsh):
 
     model: ClusterModel
     commands_left: float = float("inf")  # that change a machine, before the laptop is killed
-    # These are called with the machine and the script: before any, and before one that changes it.
+    # These are called with the machine and the function's name: before any call, or a change.
     before_call: Callable[[Node, str], None] = lambda _node, _script: None
     before_change: Callable[[Node, str], None] = lambda _node, _script: None
     strangers: dict[str, Node] = field(default_factory=dict)  # of other clusters, by the login
@@ -101,7 +86,7 @@ class Shell(FakeSsh):
     forced_drains: list[str] = field(default_factory=list)
     reboots: list[tuple[str, str]] = field(default_factory=list)  # each with who had drained it
     switches: list[tuple[str, str]] = field(default_factory=list)  # of Docker's packages, likewise
-    failing: set[tuple[str, str]] = field(default_factory=set)  # machines, with a switch's script
+    failing: set[tuple[str, str]] = field(default_factory=set)  # machines, with a switch's function
     user_data_from: list[str] = field(default_factory=list)
     stops_tasks_with: str = "never"  # no service has a task while a spec has this
 
@@ -123,11 +108,13 @@ class Shell(FakeSsh):
         assert timeout_s > 0
         script = stdin.decode() if script.startswith("python3 -") else script
         node = self._log_in(machine, script)
-        output = self._read(node, script, arguments)
-        if output is not None:
+        if (output := self._read(node, script, arguments)) is not None:
             return RemoteResult(0, output, "")
         self.begin_change(node, script)
-        return ended(self._change(node, script, arguments, stdin))
+        return ended(self._change(node, script, stdin))
+
+    def _read(self, _node, _script, _arguments):
+        return None
 
     def begin_change(self, node, name):
         """Every method that changes a machine calls this first."""
@@ -190,16 +177,6 @@ class Shell(FakeSsh):
             self.model.drain(node, "owner")
         return 0
 
-    def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
-        node = self._log_in(machine, script)
-        assert script == lock.LOCK_SCRIPT
-        _, name, again, _ = arguments
-        if node.lock_session is not None or (again and node.lock_file not in ("", name)):
-            return LockSession(node, f"taken {node.lock_file}")
-        node.lock_session = session = LockSession(node)
-        node.lock_file = name
-        return session
-
     def replace_host_key(self, machine: str) -> list[str]:
         self.rebuilt[machine].has_other_host_key = False
         return ["demo/known_hosts"]
@@ -212,7 +189,10 @@ class Shell(FakeSsh):
         return False
 
     def log_in(self, machine, call):
-        return self._log_in(machine, call.function.__name__)
+        node = self._log_in(machine, call.function.__name__)
+        if call.function.__name__ in CHANGES:
+            self.begin_change(node, call.function.__name__)
+        return node
 
     def identity(self, node):
         return json.loads(node.identity())
@@ -226,14 +206,6 @@ class Shell(FakeSsh):
         if node.has_other_host_key:
             raise HostKeyMismatch(machine, "SHA256:new", f"ssh-keygen -R {machine}")
         return node
-
-    def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
-        answers: dict[str, Callable[[], str]] = {
-            node_state.INSPECT_SCRIPT: lambda: _without_unasked(node.state(), arguments),
-            f"cat {paths.SPEC}": lambda: node.spec,
-            reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
-        }
-        return answers[script]() if script in answers else None
 
     def cluster_state(self, server):
         return self.model.servers_report(server)
@@ -255,7 +227,7 @@ class Shell(FakeSsh):
         status, answer = self.model.consul.answer(path, json.loads(body))
         return {"status": status, "body": json.dumps(answer)}
 
-    def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
+    def _change(self, node: Node, script: str, stdin: bytes) -> int:
         match script:
             case installer.UPLOAD_SCRIPT:
                 pass
@@ -265,40 +237,8 @@ class Shell(FakeSsh):
                 node.secrets = files.get("secrets.json", "")
                 node.is_member = node.is_running = node.is_installed = True
                 self.nodes[node.hostname] = node
-            case push_node.NFTABLES_SCRIPT:
-                node.reported["lacks_nft"] = False
-            case serial.RECORD_SCRIPT:
-                node.serials_json = stdin.decode()
-            case teardown.STOP_SCRIPT:
-                node.is_running = False
-            case teardown.LEAVE_SCRIPT:
-                if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
-                    return Exit.BLOCKED
-                self.model.leave(node)
-            case teardown.RESET_SCRIPT:
-                blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
-                vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:
-                return self._take_out(node, script, arguments, stdin)
-        return 0
-
-    def _switch_engine(self, node: Node, script: str, package: str) -> int:
-        has_failed = (node.hostname, script) in self.failing
-        if script == push_node.SWITCH_ENGINE_SCRIPT:
-            self.switches.append((node.hostname, node.drained_by))
-            node.reported["engine_package"] = "" if has_failed else package
-            node.reported["switching_to"] = package if has_failed else ""
-        return int(has_failed)
-
-    def _take_out(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
-        match script:
-            case push_node.DOWNLOAD_ENGINE_SCRIPT | push_node.SWITCH_ENGINE_SCRIPT:
-                return self._switch_engine(node, script, arguments[0])
-            case reboot.REBOOT_SCRIPT:
-                self.reboots.append((node.hostname, node.drained_by))
-                self.model.reboot(node)
-            case _:
-                return self._push(node, script, arguments, _unpack(stdin) if stdin else {})
+                raise AssertionError(script)
         return 0
 
     def _run_command(self, words: tuple[str, ...]) -> int:
@@ -319,55 +259,115 @@ class Shell(FakeSsh):
                 return Exit.OK
         raise AssertionError(words)
 
-    def _push(
-        self, node: Node, script: str, arguments: tuple[str, ...], files: dict[str, str]
-    ) -> int:
-        if "nodeagent drain --back" in script:
-            self.model.undrain(node, "push")
-        is_checked = f"sha256sum <{paths.SPEC}" in script
-        if is_checked and arguments[0] != spec_digest(node.spec):
-            return Exit.BLOCKED
-        match script:
-            case push_node.BEGIN_SCRIPT:
-                if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
-                    return Exit.BAD_SPEC
-                node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
-            case push_node.INSTALL_SCRIPT:
-                self._install(node, arguments[1], files)
-            case maintenance.DRAIN_SCRIPT:
-                assert f"/{node.hostname}/" in arguments[0], "the key is not this node's"
-                node.drained_marker = f"{arguments[2]}\n"
-                return self._drain(node, is_forced=arguments[1] == "--force")
-            case maintenance.UNDRAIN_SCRIPT:
-                pass
-            case push_node.FINISH_SCRIPT:
-                node.old_spec = node.old_release = node.installed_digests = ""
-                node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
-                node.changed_json = files.get("changed.json", node.changed_json)
-            case _:
-                raise AssertionError(script)
-        return 0
+    def node_state(self, node, with_version):
+        state = node.state()
+        if not with_version:  # it reports its build only on request
+            state["version_line"] = state["version_line"].partition(" (")[0]
+        return state
 
-    def _drain(self, node: Node, *, is_forced: bool) -> int:
+    def hold(self, node, _path, name, is_again, _expiry_s):
+        """tests/contract/test_push_lock.py runs the real one."""
+        if node.lock_session is not None or (is_again and node.lock_file not in ("", name)):
+            yield node.lock_file
+            return
+        node.lock_session = session = object()
+        node.lock_file = name
+        try:
+            while node.is_up and node.lock_session is session:
+                yield None
+        finally:
+            if node.lock_session is session:
+                node.lock_session = None
+
+    def boot_id(self, node):
+        return str(node.boots)
+
+    def start_reboot(self, node):
+        self.reboots.append((node.hostname, node.drained_by))
+        self.model.reboot(node)
+        return SUCCESS
+
+    def disable_agent(self, node):
+        node.is_running = False
+        return SUCCESS
+
+    def leave_cluster(self, node):
+        if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
+            return ended(Exit.BLOCKED)
+        self.model.leave(node)
+        return SUCCESS
+
+    def remove_nodeagent(self, node, _is_forced):
+        blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
+        vars(node).update(vars(blank), lock_session=node.lock_session)
+        return SUCCESS
+
+    def drain_for_command(self, node, command, request_key, is_forced):
+        assert f"/{node.hostname}/" in request_key, "the key is not this node's"
+        node.drained_marker = f"{command}\n"
         if not (node.drained_by or self.model.has_quorum("consul")):
-            return Exit.WAITING  # the script cannot read the node's request
+            return ended(Exit.WAITING)  # it cannot read the node's request
         if node.refuses_drain:
             node.drained_by = node.drained_by or "push"
-            return Exit.BLOCKED
+            return ended(Exit.BLOCKED)
         self.model.drain(node, "push")
         if is_forced:
             self.forced_drains.append(node.hostname)
-        return 0
+        return SUCCESS
 
-    def _install(self, node: Node, release_file: str, files: dict[str, str]) -> None:
+    def undrain(self, node):
+        self.model.undrain(node, "push")
+        return SUCCESS
+
+    def read_spec(self, node):
+        return node.spec
+
+    def record_serials(self, node, text):
+        node.serials_json = text
+
+    def install_nftables(self, node):
+        node.reported["lacks_nft"] = False
+        return SUCCESS
+
+    def download_engine(self, node, _package, _files):
+        return ended((node.hostname, "download_engine") in self.failing)
+
+    def switch_engine(self, node, package):
+        has_failed = (node.hostname, "switch_engine") in self.failing
+        self.switches.append((node.hostname, node.drained_by))
+        node.reported["engine_package"] = "" if has_failed else package
+        node.reported["switching_to"] = package if has_failed else ""
+        return ended(has_failed)
+
+    def begin_push(self, node, present_spec, old_spec, old_release, spec_to_validate):
+        if present_spec != node.spec:
+            return ended(Exit.BLOCKED)
+        if spec_to_validate and node.unknown_key in spec_to_validate:
+            return ended(Exit.BAD_SPEC)
+        node.old_spec, node.old_release = old_spec, old_release
+        return SUCCESS
+
+    def finish_push(self, node, present_spec, base, changed_json):
+        self.undrain(node)
+        if present_spec != node.spec:
+            return ended(Exit.BLOCKED)
+        node.old_spec = node.old_release = node.installed_digests = ""
+        node.pushed_spec = base or node.pushed_spec
+        node.changed_json = changed_json or node.changed_json
+        return SUCCESS
+
+    def install_spec(self, node, present_spec, text, release_file, secrets):
+        if present_spec != node.spec:
+            return ended(Exit.BLOCKED)
         self.installed_on.append(node.hostname)
-        if "secrets.json" in files:
+        if secrets:
             self.keys_sent_to.append(node.hostname)
-            node.secrets = files["secrets.json"]
+            node.secrets = secrets
         releases = {str(paths.release(digest)): digest for digest in (OLD_DIGEST, NEW_DIGEST)}
-        self.model.install(node, files["node.yaml"], releases.get(release_file, ""))
+        self.model.install(node, text, releases.get(release_file, ""))
         if not node.is_server:
             node.secrets = secrets_for("worker", node.secrets)
+        return SUCCESS
 
 
 def ended(exit_code):
@@ -491,11 +491,3 @@ class Laptop:
 
     def remove(self, name: str, **options: Any) -> None:
         remove.remove_machine(self.pusher, remove.RemoveRequest(name, **options))
-
-
-def _without_unasked(state: str, arguments: tuple[str, ...]) -> str:
-    """A node reports its build only on request."""
-    if "--version" in arguments:
-        return state
-    values = json.loads(state)
-    return json.dumps(values | {"version_line": values.get("version_line", "").partition(" (")[0]})

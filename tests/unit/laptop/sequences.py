@@ -24,10 +24,9 @@ import yaml
 
 from nodeagent.commands.parser import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
-from nodeagent.laptop import teardown, user_data
+from nodeagent.laptop import user_data
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push import serial
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files
@@ -415,7 +414,7 @@ class Sequencer:
 
     def _have_accident(self, command: _Command, node: Node, script: str) -> None:
         """Nothing can guard against what happens between the last check and the change."""
-        is_between_turns = script == push_node.FINISH_SCRIPT
+        is_between_turns = script == "finish_push"
         if command.accident in ("sleep", "failure") and not is_between_turns:
             return
         accident, command.accident = command.accident, ""
@@ -440,25 +439,21 @@ class Sequencer:
 
     def _judge_change(self, command: _Command, node: Node, script: str) -> None:
         harms, name = self.model.harms, node.hostname
-        is_reset = script in (
-            teardown.LEAVE_SCRIPT,
-            teardown.STOP_SCRIPT,
-            teardown.RESET_SCRIPT,
-        )
+        is_reset = script in ("leave_cluster", "disable_agent", "remove_nodeagent")
         is_named = name in (command.may_reset if is_reset else command.may_change)
         if not is_named or node is not self.model.nodes[name]:
             harms.append(f"wrong machine: {name} is changed by {command.words}")
-        if script == teardown.RESET_SCRIPT and node.secrets == keys_of("demo"):
+        if script == "remove_nodeagent" and node.secrets == keys_of("demo"):
             others = [each.secrets for each in self.model.nodes.values() if each is not node]
             others += [copy.laptop.read("secrets.json") for copy in self.copies]
             if keys_of("demo") not in others:
                 harms.append(f"last key: it goes with {name}")
-        if script == push_node.INSTALL_SCRIPT:
+        if script == "install_spec":
             if command.is_overtaken:
                 harms.append(f"two at once: {command.words} goes on after another push")
             for outer in self.running[:-1]:
                 outer.is_overtaken = True
-        if script == push_node.FINISH_SCRIPT and node.old_spec:
+        if script == "finish_push" and node.old_spec:
             before, after = (_reaper_after(text) for text in (node.old_spec, node.spec))
             copy = next(copy for copy in self.copies if copy.laptop is command.laptop)
             if before != after and before not in copy.seen_values:

@@ -24,7 +24,6 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
-from nodeagent.laptop import maintenance
 from nodeagent.laptop.deploy import target
 from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
 from nodeagent.machine.ssh.login import RemoteResult
@@ -382,7 +381,7 @@ def test_a_second_server_that_fails_during_a_drain_stops_it(verb, monkeypatch):
     drained: list[Node] = []
 
     def fail_another(node, script):
-        if script == maintenance.DRAIN_SCRIPT and node.is_server and not drained:
+        if script == "drain_for_command" and node.is_server and not drained:
             drained.append(node)
             next(each for each in laptop.model.servers if each is not node).is_up = False
 

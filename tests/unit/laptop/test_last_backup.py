@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop import teardown, uninstall
+from nodeagent.laptop import uninstall
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names
 from tests.unit.laptop import restores
@@ -31,16 +31,14 @@ class Site:
         self.laptop = laptop = Laptop(is_secured=True)
         self.copies = {name: {OLDER: backup_file(OLDER_AT)} for name in ("alder", "birch")}
         self.can_back_up = True
-        for name in ("call", "run_nodeagent", "become", "file_names", "file_size"):
+        for name in ("remove_nodeagent", "run_nodeagent", "become", "file_names", "file_size"):
             monkeypatch.setattr(laptop.shell, name, getattr(self, name), raising=False)
         files, names = laptop.directory.files, laptop.directory.files.names
         monkeypatch.setattr(files, "names", lambda at: saved() if at == FOLDER else names(at))
 
-    def call(self, machine, script, *arguments, **options):
-        result = Shell.call(self.laptop.shell, machine, script, *arguments, **options)
-        if script == teardown.RESET_SCRIPT:
-            self.copies[machine] = {}
-        return result
+    def remove_nodeagent(self, node, is_forced):
+        self.copies[node.hostname] = {}
+        return Shell.remove_nodeagent(self.laptop.shell, node, is_forced)
 
     def run_nodeagent(self, node, words, _stdin=b""):
         if "--now" in words:
@@ -136,7 +134,7 @@ def test_damaged_backups_are_given_up_only_with_the_printed_commands(site: Site)
 
 def test_a_repeated_command_keeps_to_the_backup_of_the_killed_one(site: Site) -> None:
     def kill_at_birch(node: Node, script: str) -> None:
-        if (node.hostname, script) == ("birch", teardown.RESET_SCRIPT):
+        if (node.hostname, script) == ("birch", "remove_nodeagent"):
             raise Killed
 
     site.laptop.shell.before_change = kill_at_birch

@@ -13,7 +13,6 @@ import pytest
 from nodeagent.core import json_records
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.laptop import maintenance, reboot
-from nodeagent.laptop.push import node as push_node
 from nodeagent.machine.model import Op
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
@@ -96,7 +95,7 @@ def test_a_node_in_use_is_waited_for_without_the_lock_or_a_drain(
     if begins == "before":
         store.transact(USES[use])
     else:
-        at_script(laptop, maintenance.DRAIN_SCRIPT, lambda: store.transact(USES[use]))
+        at_script(laptop, "drain_for_command", lambda: store.transact(USES[use]))
     user = {"move": "`move db birch` (ann)", "restore": "the restore of db"}[use]
     assert f"Waiting, because {user} is using birch." in typed(command)
     assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (True, False)
@@ -143,7 +142,7 @@ def test_a_node_is_taken_down_once_its_job_has_ended(
     if begins == "before":
         services.append(job)
     else:
-        at_script(laptop, maintenance.DRAIN_SCRIPT, lambda: services.append(job))
+        at_script(laptop, "drain_for_command", lambda: services.append(job))
     assert "Waiting, because the job migrate" in typed(command)
     assert (was_taken_down(laptop["birch"]), is_held(laptop)) == (True, False)
 
@@ -184,7 +183,7 @@ def test_a_restore_that_needs_the_end_of_an_earlier_drain_gets_it(
         laptop.shell.commands_left = -1
         raise Killed
 
-    at_script(laptop, reboot.REBOOT_SCRIPT, kill)
+    at_script(laptop, "start_reboot", kill)
     typed("reboot birch", Exit.BUG)
     laptop.shell.commands_left = float("inf")
     store = laptop.model.consul
@@ -236,7 +235,7 @@ def test_remove_keeps_a_node_to_which_a_volume_has_moved_meanwhile(
         laptop.model.services.append(Service("db", "birch", is_pinned=True))
         laptop["birch"].labels["nodeagent.data.db"] = "true"
 
-    at_script(laptop, maintenance.DRAIN_SCRIPT, move if when == "drain" else pytest.fail)
+    at_script(laptop, "drain_for_command", move if when == "drain" else pytest.fail)
     with pytest.raises(RefusedError, match="db has data on birch"):
         laptop.remove("birch", confirm=move if when == "confirmation" else lambda _: None)
     assert (laptop["birch"].is_member, is_held(laptop)) == (True, False)
@@ -273,7 +272,7 @@ def test_a_service_that_the_owner_has_since_left_without_a_node_is_not_waited_fo
         raise KeyboardInterrupt
 
     laptop.model.services.append(Service("db", "cedar", is_pinned=True))
-    at_script(laptop, push_node.INSTALL_SCRIPT, interrupt)
+    at_script(laptop, "install_spec", interrupt)
     typed("push", Exit.BUG)
     if continued.startswith("reboot"):  # it still has to wait for the services of that push
         laptop.model.undrain(laptop["birch"], "push")

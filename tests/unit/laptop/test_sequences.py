@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.laptop.push import node
+from nodeagent.machine.ssh.remote_programs import SUCCESS
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
 
 BATCH = 25
@@ -48,7 +48,6 @@ def nothing(*_arguments: object, **_options: object) -> str:
     return ""
 
 
-WITHOUT_UNDRAIN = node.FINISH_SCRIPT.replace("nodeagent drain --back", "")
 #: The kind of harm, and what replaces the guards against it.
 UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "data": ("data", {"laptop.disruption.check": nothing}),
@@ -62,13 +61,7 @@ UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
             "laptop.maintenance.Maintenance._report_kept_lock": nothing,
         },
     ),
-    "undrain": (
-        "drained",
-        {
-            "laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN,
-            "laptop.maintenance.UNDRAIN_SCRIPT": ":",
-        },
-    ),
+    "undrain": ("drained", {"tests.unit.laptop.nodes.Shell.undrain": lambda *_: SUCCESS}),
     "maintenance": ("two out", {"laptop.maintenance.Maintenance._has_to_wait": nothing}),
     "earlier-update": ("two out", {"laptop.maintenance.Maintenance._acquire": lambda *_: True}),
     "serial": ("undone", {"laptop.push.serial.refuse_outdated_copy": nothing}),
@@ -86,7 +79,7 @@ def test_without_its_guard_a_sequence_does_that_harm(
 ) -> None:
     kind, replacements = UNGUARDED[guard]
     for name, replacement in replacements.items():
-        monkeypatch.setattr(f"nodeagent.{name}", replacement)
+        monkeypatch.setattr(name if name.startswith("tests.") else f"nodeagent.{name}", replacement)
     for seed in range(ALL_SEEDS):
         for harm in Sequencer(seed, monkeypatch).play():
             if harm.startswith(f"{kind}:"):

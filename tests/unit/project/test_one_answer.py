@@ -25,10 +25,17 @@ METHOD = re.compile(
 )
 #: Commands that do the same, in a script or among the words of a program that is started.
 COMMAND = re.compile(
-    r"systemctl\W+(restart|stop|reboot|disable --now)|--availability|swarm\W+leave"
-    r"|nodeagent (drain|leave)\b"
+    r"systemctl\W+(restart|stop|reboot|disable\W+now)|--availability|swarm\W+leave"
+    r"|nodeagent\W+(drain|leave)\b(?!\W+back)"
 )
 JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption.py"]))
+#: Whoever calls one of its disruptive functions on a node has to be listed.
+REMOTE_FILE = "laptop/maintenance_on_node.py"
+REMOTE_DISRUPTIONS = {
+    function.name
+    for function in nodes_of(SOURCES[REMOTE_FILE])
+    if isinstance(function, ast.FunctionDef) and COMMAND.search(ast.unparse(function))
+} | {"remove_nodeagent"}
 GUARDED_FOLDERS = ("agent/steps/", "agent/classic/", "agent/features/")
 OPERATIONS = (
     "agent/install.py",
@@ -72,10 +79,12 @@ def is_disruptive(file: str, node: ast.AST) -> bool:
     """Whether this code can disrupt a node by itself, and not through a step's plan."""
     if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).endswith("SCRIPT"):
         return bool(COMMAND.search(ast.unparse(node.value)))
+    if isinstance(node, ast.Attribute | ast.Name):
+        return getattr(node, "attr", getattr(node, "id", "")) in REMOTE_DISRUPTIONS
     if not isinstance(node, ast.Call):
         return False
     called = ast.unparse(node.func)
-    if re.search(r"(\.execute|StartTransientUnit|shell\.\w+)$", called):
+    if re.search(r"(\.execute|StartTransientUnit|shell\.\w+|run_to_end|run_nodeagent)$", called):
         return bool(COMMAND.search(ast.unparse(node)))
     is_applied_directly = called.endswith(".apply") and called.partition("(")[0] in JUDGED_CHANGES
     is_in_no_step = called in JUDGED_CHANGES and not file.startswith(GUARDED_FOLDERS)
@@ -88,7 +97,7 @@ def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
     for file, text in sources.items():
         module = nodes_of(text)[0]
         assert isinstance(module, ast.Module)
-        for statement in () if file.startswith("machine/") else module.body:
+        for statement in () if file.startswith(("machine/", REMOTE_FILE)) else module.body:
             name = getattr(statement, "name", "")
             is_judged = file.startswith("agent/converge/") and name in JUDGED_CHANGES
             if not is_judged and any(is_disruptive(file, node) for node in ast.walk(statement)):
@@ -118,6 +127,8 @@ def test_every_way_past_the_guard_is_listed_with_its_reason() -> None:
             "def run(h): h.engine.swarm_update_node(I, availability='drain')",
         ),
         ("agent/operations/new.py", "def diff(spec, state): return change(Reboot(MARKER, ''))"),
+        ("laptop/new.py", "def kick(): return run_to_end('systemctl', 'restart', 'docker')"),
+        ("laptop/new.py", "def kick(node): node.call(maintenance_on_node.start_reboot)"),
         ("laptop/new.py", "KICK_SCRIPT = 'systemctl restart docker'"),
     ],
 )

@@ -13,6 +13,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import COMMANDS, PUBLIC_COMMANDS
+from nodeagent.core import json_records
 from nodeagent.core.advice import advise, render
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError
@@ -49,16 +50,29 @@ class RecordingShell:
         self.shell, self.scripts, self.arguments = shell, [], []
 
     def __getattr__(self, method):
-        def call(machine="", script="", *arguments, **options):
-            self.scripts += [machine, script]
-            self.arguments += arguments
+        def call(machine="", *arguments, **options):
+            if method in ("run_call", "open_pipe"):
+                self.arguments += texts_in(json_records.to_json(arguments[0].arguments))
+            elif method == "interact":
+                self.arguments += arguments
+            elif method != "prepare":
+                self.scripts += arguments[:1]
+                self.arguments += arguments[1:]
+            self.scripts.append(machine)
             try:
-                words = (script, *arguments) if script else ()
-                return getattr(self.shell, method)(machine, *words, **options)
+                return getattr(self.shell, method)(machine, *arguments, **options)
             except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
                 raise HostError("run", "a command", "it is not simulated") from error
 
         return call
+
+
+def texts_in(value):
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    if isinstance(value, list | tuple):
+        return [text for each in value for text in texts_in(each)]
+    return [str(value)]
 
 
 def refuse(*_arguments, **_options):

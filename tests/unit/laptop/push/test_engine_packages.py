@@ -8,7 +8,6 @@ import itertools
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.laptop.push.node import DOWNLOAD_ENGINE_SCRIPT, SWITCH_ENGINE_SCRIPT
 from nodeagent.shared.records.swarm_records import Adoption
 from tests.unit.laptop.nodes import Killed, Laptop
 
@@ -37,8 +36,8 @@ def test_each_node_downloads_in_service_and_switches_while_only_it_is_drained() 
     seen = []
 
     def note(node, script):
-        if script in (DOWNLOAD_ENGINE_SCRIPT, SWITCH_ENGINE_SCRIPT):
-            seen.append((node.hostname, script == SWITCH_ENGINE_SCRIPT, drained(laptop)))
+        if script in ("download_engine", "switch_engine"):
+            seen.append((node.hostname, script == "switch_engine", drained(laptop)))
 
     laptop.shell.before_change = note
     laptop.push()
@@ -90,7 +89,7 @@ def test_a_classic_swarm_keeps_its_engine() -> None:
 
 def test_a_failed_download_changes_no_node() -> None:
     laptop = with_packages("docker.io")
-    laptop.shell.failing.add(("birch", DOWNLOAD_ENGINE_SCRIPT))
+    laptop.shell.failing.add(("birch", "download_engine"))
     with pytest.raises(RefusedError, match="birch was not changed: it has failed"):
         laptop.push()
     assert (laptop.shell.switches, laptop.shell.installed_on, drained(laptop)) == ([], [], [])
@@ -108,7 +107,7 @@ def test_a_failed_download_changes_no_node() -> None:
 )
 def test_a_failed_switch_stops_the_push_and_the_next_one_ends_it(setting, packages) -> None:
     laptop = with_packages("docker.io")
-    laptop.shell.failing.add(("birch", SWITCH_ENGINE_SCRIPT))
+    laptop.shell.failing.add(("birch", "switch_engine"))
     with pytest.raises(HostError, match=r"push with `engine\.packages: distribution`"):
         laptop.push()
     assert (laptop.shell.switches, drained(laptop)) == ([("birch", "push")], ["birch"])

@@ -11,7 +11,6 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop import remove
-from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.lock import hold_lock
 from tests.unit.laptop.cluster_model import BAD_OPTION, Node
 from tests.unit.laptop.nodes import Killed, Laptop
@@ -175,7 +174,7 @@ def test_a_conflict_in_the_file_says_what_to_keep() -> None:
 
 def during_first_installation(laptop: Laptop, action: Callable[[], object]) -> None:
     def interfere(_node: Node, script: str) -> None:
-        if script == push_node.INSTALL_SCRIPT:
+        if script == "install_spec":
             laptop.shell.before_change = lambda _node, _script: None
             action()
 
@@ -230,7 +229,7 @@ def test_a_push_does_not_end_well_if_a_release_without_the_lock_has_replaced_its
     laptop.write(PORTS)
 
     def put_back(node: Node, script: str) -> None:
-        if script == push_node.FINISH_SCRIPT:
+        if script == "finish_push":
             node.spec = node.old_spec
 
     laptop.shell.before_change = put_back

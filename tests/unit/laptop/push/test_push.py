@@ -16,8 +16,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
-from nodeagent.laptop import maintenance, restic_credentials
-from nodeagent.laptop.push import node as push_node
+from nodeagent.laptop import restic_credentials
 from nodeagent.laptop.services import ServicesDown
 from tests.unit.laptop.cluster_model import (
     BAD_OPTION,
@@ -122,7 +121,7 @@ def test_a_setting_of_the_agent_reaches_one_server_and_then_all_others_at_once()
     both_workers = threading.Barrier(2, timeout=10)
 
     def meet(node: Node, script: str) -> None:
-        if script == push_node.INSTALL_SCRIPT and not node.is_server:
+        if script == "install_spec" and not node.is_server:
             assert (laptop.shell.installed_on[0], laptop["alder"].old_spec) == ("alder", "")
             both_workers.wait()
 
@@ -154,7 +153,7 @@ def test_each_node_that_fails_with_a_setting_of_the_agent_is_rolled_back_and_nam
     both_workers = threading.Barrier(2, timeout=10)
 
     def meet(node: Node, script: str) -> None:
-        if script == push_node.BEGIN_SCRIPT and not node.is_server:
+        if script == "begin_push" and not node.is_server:
             both_workers.wait()
 
     laptop.shell.before_change = meet
@@ -392,7 +391,7 @@ def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() ->
     laptop.edit("cluster.yaml", "1.22", "2.0")
 
     def fail(_node: Node, script: str) -> None:
-        if script == push_node.FINISH_SCRIPT:
+        if script == "finish_push":
             laptop["cedar"].is_up = False
 
     laptop.shell.before_change = fail
@@ -493,7 +492,7 @@ def interrupt_at(laptop: Laptop, last_script: str, error: type[BaseException]) -
 def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, push_node.INSTALL_SCRIPT, KeyboardInterrupt)
+    interrupt_at(laptop, "install_spec", KeyboardInterrupt)
     with pytest.raises(KeyboardInterrupt):
         laptop.push()
     assert laptop.said[-2].startswith("birch: may be drained, and keeps the maintenance lock")
@@ -505,7 +504,7 @@ def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> Non
     clone = original.clone()
     assert not clone.directory.fingerprints()
     clone.write(OPTION)
-    interrupt_at(clone, push_node.INSTALL_SCRIPT, Killed)
+    interrupt_at(clone, "install_spec", Killed)
     with pytest.raises(Killed):
         clone.push()
     assert clone.directory.fingerprints() == original.directory.fingerprints()
@@ -515,7 +514,7 @@ def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> Non
 def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, maintenance.UNDRAIN_SCRIPT, Killed)
+    interrupt_at(laptop, "undrain", Killed)
     with pytest.raises(Killed):
         laptop.push()
     laptop.said.clear()

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import pytest
 
@@ -96,33 +96,20 @@ class ShellToWorld(Shell):
         has_leader = info is not None and not info.swarm.error
         return {"nodes": [server.swarm_node()] * has_leader}
 
-    def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
+    def run_survey(self, node, task_json, _release):
         machine = self.world.machines[node.hostname]
-        if script != recover.TASK_SCRIPT:
-            return super()._read(node, script, arguments)
-        action = json_records.load(RecoveryTask, arguments[0]).action
+        action = json_records.load(RecoveryTask, task_json).action
         survey = recovery_tasks.survey(machine.spec, machine.host, action)
-        return json_records.dump(survey)
+        return RemoteResult(0, json_records.dump(survey), "")
 
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
-        raise AssertionError((machine, script, arguments, has_terminal))
-
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        assert (script, stdin, output is None) == (recover.RELAYED_TASK_SCRIPT, None, False)
-        there, task = self.world.machines[machine], json_records.load(RecoveryTask, arguments[0])
-        self.before_change(self.nodes[machine], script)
+    def run_task(self, node, task_json, _release):
+        there, task = self.world.machines[node.hostname], json_records.load(RecoveryTask, task_json)
+        self.before_change(node, "run_task")
         there.clock.t += 1
         recovery_tasks.carry_out(there.spec, there.host, task, print, self._apply)
         for name in task.servers if task.action == "forget" else ():
             self.nodes[name].is_member = False
-        return 0
+        return RemoteResult(0, "", "")
 
     def _apply(self, change: Change, host: Host) -> None:
         self.commands_left -= 1
@@ -130,12 +117,13 @@ class ShellToWorld(Shell):
             raise Killed
         self.apply(change, host)
 
-    def _install(self, node: Node, release_file: str, files: dict[str, str]) -> None:
-        super()._install(node, release_file, files)
+    def install_spec(self, node, *arguments):
+        result = super().install_spec(node, *arguments)
         machine, new = self.world.machines[node.hostname], node.settings
         machine.spec = replace(
             machine.spec, servers=new["servers"], join=tuple(new["join"]), address=new["address"]
         )
+        return result
 
 
 class Site:
@@ -272,15 +260,10 @@ def test_the_survey_outlasts_consuls_first_minute_without_a_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     site = two_of_three()
-    before, call = site.texts(), site.shell.call
+    before, call = site.texts(), site.shell.run_survey
     timeout = RemoteResult(Exit.WAITING, "", f"nodeagent: {NoAnswer('ask', 'Consul', 10)}")
     timeouts = iter([timeout] * int(60 / recover.POLL_S))
-
-    def call_slowly(machine: str, script: str, *arguments: str, **options: Any) -> RemoteResult:
-        answer = call(machine, script, *arguments, **options)
-        return next(timeouts, answer) if script == recover.TASK_SCRIPT else answer
-
-    monkeypatch.setattr(site.shell, "call", call_slowly)
+    monkeypatch.setattr(site.shell, "run_survey", lambda *given: next(timeouts, call(*given)))
     site.follow_plan()
     assert_recovered(site, before)
     assert sum("no answer within 10 s" in line for line in site.laptop.said) == 1
