@@ -17,7 +17,7 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
-from nodeagent.laptop import disruption, lost_node, volumes
+from nodeagent.laptop import disruption, lost_node
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.lost_node import LostNode
 from nodeagent.laptop.machines.machine_list import Target
@@ -32,6 +32,7 @@ from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.laptop.teardown import leave_and_reset, save_keys
+from nodeagent.laptop.volumes import volumes
 from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import keys_of

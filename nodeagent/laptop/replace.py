@@ -16,7 +16,7 @@ from nodeagent.core.advice import Line
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import new_managers, volumes
+from nodeagent.laptop import new_managers
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.lost_node import LostNode, confirm_down
 from nodeagent.laptop.machines.machine_list import Target
@@ -26,6 +26,7 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
 from nodeagent.laptop.ssh.inspector import SshInspector
 from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.laptop.volumes import volumes
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.client import HostKeyMismatch
 

@@ -20,7 +20,6 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact
-from nodeagent.laptop import restic_credentials
 from nodeagent.laptop.bootstrap import bootstrap, preflight
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
@@ -29,6 +28,7 @@ from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.ssh.installer_on_node import print_uploaded_backup
+from nodeagent.laptop.volumes import restic_credentials
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.ssh import remote_node
 from nodeagent.machine.volumes.remote_restic import RemoteRestic

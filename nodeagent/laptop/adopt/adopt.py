@@ -17,7 +17,7 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
-from nodeagent.laptop import encryption, pinning
+from nodeagent.laptop import encryption
 from nodeagent.laptop.adopt import on_node
 from nodeagent.laptop.adopt.on_node import SwarmMachineFacts
 from nodeagent.laptop.adopt.survey import (
@@ -38,6 +38,7 @@ from nodeagent.laptop.ssh import identity_on_node
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.probe import Probe, agent_ports
 from nodeagent.laptop.user_data import StagedFile, with_setting
+from nodeagent.laptop.volumes import pinning
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.ssh.remote_node import OldPython
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -118,7 +118,8 @@ def overview_of(
         overview = replace(overview, tasks=tasks)
     if not (has_volumes and any(map(_listed_mounts, services))):
         return overview
-    from nodeagent.laptop.volumes import with_records  # it takes a quarter of the time to start
+    # This import takes a quarter of the time to start.
+    from nodeagent.laptop.volumes.volumes import with_records
 
     locations = Locations(swarm, keys_of(cluster.directory.cluster_name()), {})
     servers = sorted(cluster.servers, key=lambda each: each != server)

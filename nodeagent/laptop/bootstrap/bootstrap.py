@@ -20,7 +20,7 @@ from nodeagent.core.advice import Say, advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption, heartbeat, new_managers, restic_credentials
+from nodeagent.laptop import encryption, heartbeat, new_managers
 from nodeagent.laptop.bootstrap import containers, own_containers, preflight, start_over
 from nodeagent.laptop.bootstrap.exposure import check_exposure
 from nodeagent.laptop.bootstrap.machine_facts import (
@@ -51,6 +51,7 @@ from nodeagent.laptop.ssh.readiness import NotReady, StatusWatcher
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server, known_state
 from nodeagent.laptop.user_data import engine_source, parse_files
+from nodeagent.laptop.volumes import restic_credentials
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared.engine_packages import DEFAULT_SOURCE
 from nodeagent.shared.records.volume_records import Credentials

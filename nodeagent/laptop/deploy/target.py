@@ -13,7 +13,6 @@ from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.machines.machine_list import Target
@@ -26,6 +25,7 @@ from nodeagent.laptop.ssh.cluster import (
 )
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
+from nodeagent.laptop.volumes import volumes
 from nodeagent.machine.docker import data_on_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, ResolvedPath
 from nodeagent.machine.ssh.remote_script import script_for

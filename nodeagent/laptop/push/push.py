@@ -19,7 +19,7 @@ from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
 from nodeagent.core.quantities import version_numbers
-from nodeagent.laptop import disruption, encryption, heartbeat, new_managers, restic_credentials
+from nodeagent.laptop import disruption, encryption, heartbeat, new_managers
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory import records, renewal
@@ -50,6 +50,7 @@ from nodeagent.laptop.ssh.cluster import RemoteCluster, ask_in_background, refus
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
 from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes, known_state
+from nodeagent.laptop.volumes import restic_credentials
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.update_records import OLDEST_RELEASE, is_too_old

@@ -19,7 +19,6 @@ from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
-from nodeagent.laptop import pinning, volumes
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push.lock import PushLock, hold_lock
 from nodeagent.laptop.push.plan import PLAN_ENDING, Release, desired_specs
@@ -32,6 +31,7 @@ from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.messages import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState, read_states, refuse_paused
 from nodeagent.laptop.status import ask_cluster_state
+from nodeagent.laptop.volumes import pinning, volumes
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process.command_output import merge_lines

@@ -8,7 +8,7 @@
 - anonymous.py finds the anonymous volumes with data, and carry_advice.py says how to keep it.
 - local_data.py is the record of a service whose next task could lack its data.
 - pins.py has the constraint that keeps a service with its volume.
-- pin_plan.py plans the pins that `adopt` and `recover` add.
+- pin_plan.py plans and adds the pins of `adopt` and `recover`.
 - data_risks.py finds the services whose data is at risk, for `status` and `diagnose`.
 - only_copies.py finds the data that exists only on a node that is gone.
 - node_report.py builds what a node reports on its volumes and plain containers.

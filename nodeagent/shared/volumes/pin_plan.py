@@ -4,7 +4,7 @@ A pin is met by the nodes on which the service's tasks are, so that none of them
 node is lost, its task stays pending, and does not start elsewhere on an empty volume.
 
 The callers only supply access to the Swarm: agent/operations/pinning.py on a manager, and
-laptop/pinning.py over SSH.
+laptop/volumes/pinning.py over SSH.
 """
 
 from __future__ import annotations

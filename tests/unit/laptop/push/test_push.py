@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
-from nodeagent.laptop import restic_credentials
 from nodeagent.laptop.services import ServicesDown
+from nodeagent.laptop.volumes import restic_credentials
 from tests.unit.laptop.cluster_model import (
     BAD_OPTION,
     NEW_DIGEST,

@@ -23,10 +23,10 @@ from nodeagent.agent.operations.recover import recovery_tasks
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, NoAnswer, RefusedError
-from nodeagent.laptop import pinning
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.volumes import pinning
 from nodeagent.machine.model import Op, Raft, RaftPeer, SwarmObjects, SwarmSnapshot
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.ssh.login import RemoteResult

@@ -12,7 +12,7 @@ import pytest
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.directory.directory import ClusterDirectory
-from nodeagent.laptop.volumes import refuse_to_remove_data
+from nodeagent.laptop.volumes.volumes import refuse_to_remove_data
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.volumes.problems import find_problems
 from nodeagent.shared.volumes.writers import PARTNERS_LABEL

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from nodeagent.core.errors import SpecError
-from nodeagent.laptop.restic_credentials import _stored_variables
+from nodeagent.laptop.volumes.restic_credentials import _stored_variables
 from nodeagent.shared.backups.storage import load_variables
 from tests.lab.rig import pages
 

@@ -10,7 +10,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import ShellAccess
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, in_parallel
 from nodeagent.laptop.ssh.swarm_report import read_swarm
-from nodeagent.machine.docker import pins_on_node
+from nodeagent.laptop.volumes import pins_on_node
 from nodeagent.machine.model import Pin
 from nodeagent.machine.protocols import Clock
 from nodeagent.shared.records.volume_records import AnonymousVolume
