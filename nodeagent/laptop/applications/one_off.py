@@ -18,7 +18,8 @@ from nodeagent.laptop import sessions
 from nodeagent.laptop.applications import one_off_spec
 from nodeagent.laptop.applications.one_off_plan import OneOffPlanner, may_run_on
 from nodeagent.laptop.deploy.data.directories import mounted_paths
-from nodeagent.laptop.deploy.target import DeployTarget, ServiceRequest
+from nodeagent.laptop.deploy.on_node import ServiceRequest
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import RemoteCluster

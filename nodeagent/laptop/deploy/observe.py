@@ -9,10 +9,11 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.images import Image
 from nodeagent.laptop.deploy.data.directories import mounted_paths
+from nodeagent.laptop.deploy.on_node import EngineFacts
 from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.plan.taken_ports import nodes_at_risk
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.target import DeployTarget, EngineFacts, NodeListings, TakenPorts
+from nodeagent.laptop.deploy.target import DeployTarget, NodeListings
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys, keys_of
@@ -34,7 +35,7 @@ class Observation:
     images: Mapping[str, Image] = field(default_factory=dict)  # by the service's name
     logins: Mapping[str, str] = field(default_factory=dict, repr=False)  # the user's, by registry
     ssh_ports: Sequence[int] = ()  # of the nodes
-    taken_ports: Mapping[str, TakenPorts] = field(default_factory=dict)  # by the node's name
+    taken_ports: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # by the node
     about: Sequence[str] = ()  # the stacks and services whose tasks a listing has to contain
 
     @property

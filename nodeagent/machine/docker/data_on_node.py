@@ -3,6 +3,8 @@
 It runs there: see machine/ssh/calls.py.
 """
 
+from __future__ import annotations
+
 import contextlib
 import json
 import os
@@ -10,54 +12,130 @@ import posixpath
 import re
 import time
 import urllib.parse
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import field, replace
+from typing import Any, Literal
 
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
     ask_engine_or_none,
     connect_to_engine,
 )
+from nodeagent.machine.linux.proc import mounted_at_boot
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.process.subprocesses import run
 from nodeagent.machine.ssh.remote_programs import in_threads, read_text
+from nodeagent.machine.swarm.services import data_name
+from nodeagent.machine.volumes.listings import CARRY_LABEL, SERVICE_LABEL, ListedContainer, Volume
+from nodeagent.machine.volumes.new_files import has_new_file, search_command
 
-#: Of a container that is never started. The Engine cannot remove a volume that it mounts.
-CARRY_LABEL = "nodeagent.carry"
 _PROBE_LABEL = "nodeagent.image-probe"  # of a container that shows what an image has in its volumes
-_SERVICE_LABEL = "com.docker.swarm.service.name"
-_ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
 _PLACEHOLDER = re.compile(r"\.(bash_logout|bash_profile|bashrc|gitignore|gitkeep|keep|profile)")
 _NO_SPACE = re.compile(r"(?i)no space left on device|disk quota exceeded")
 _CONTAINERD_ROOT = "/var/lib/containerd"
 _MAX_DIRECTORIES = 1000  # that are searched for a file
 _SEARCH_TIMEOUT_S = 10
+_SCALE_TIMEOUT_S = 60
 _PULL_SILENCE_S = 120  # without any progress
 _PROBE_LIFETIME_S = 600  # an older one was left by a command that was killed
+
+
+#: What a node has at a path, or in a volume. A tree of directories without a file is empty.
+Contents = Literal["missing", "empty", "files"]
+
+
+@frozen_dataclass
+class ImageContents:
+    volumes: tuple[str, ...] = ()  # the paths that the image declares
+    filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
+    pulled_as: tuple[str, ...] = ()  # each is `REPOSITORY@DIGEST`
+
+
+@frozen_dataclass
+class ImageRequest:
+    """Asks a node what a service's image declares, and where it has files."""
+
+    image: str
+    login: str = field(default="", repr=False)
+    may_pull: bool = False
+    has_data: bool = False  # otherwise it does not matter where the image has files
+    mounted: Sequence[str] = ()  # the targets of the service's mounts
+    anonymous: Sequence[str] = ()  # those of them that are anonymous volumes
+    service: str = ""  # if it has a running container, that container's image is meant
+
+
+@frozen_dataclass
+class NodeImages:
+    """By the service's name. An image that the node does not have is in neither mapping."""
+
+    found: Mapping[str, ImageContents]
+    errors: Mapping[str, str]
+    full_disk: str = ""  # its mount point, if an error says that there is no space
+
+
+@frozen_dataclass
+class AnonymousVolume:
+    """A volume of a task, which may have stopped."""
+
+    service: str
+    volume: str
+    target: str
+    image_id: str
+    is_held: bool = False  # by a container of ours
+    is_stopped: bool = False
+
+
+@frozen_dataclass
+class Disk:
+    free_bytes: int
+    size_bytes: int
+
+
+@frozen_dataclass
+class Listings:
+    """A node's volumes and containers, and what it has found at the requested paths."""
+
+    mounts: str
+    volumes: tuple[JsonObject, ...]
+    containers: tuple[JsonObject, ...]
+    blocked: tuple[str, ...]
+    created: Mapping[str, str]
+    restored: Mapping[str, str]
+    #: Of the requested paths and volumes, and of the anonymous volumes.
+    contents: Mapping[str, Contents] = field(default_factory=dict)
+    anonymous: tuple[AnonymousVolume, ...] = ()
+    #: Where the requested paths and volumes that have no files yet would get them.
+    disks: Mapping[str, Disk] = field(default_factory=dict)
+    mountinfo: str = ""
+    fstab: str = field(default="", repr=False)
+    real_paths: Mapping[str, str] = field(default_factory=dict)  # of those that have links
 
 
 # -- Images
 
 
-def examine_images(requests: "dict[str, dict[str, Any]]") -> "dict[str, Any]":
-    """Return the fields of `NodeImages` for these `ImageRequest`s, by the same keys."""
+def examine_images(requests: Mapping[str, ImageRequest]) -> NodeImages:
     found, errors = {}, {}
-    known: dict[str, Any] = {}  # by the request: many services may have one image
+    known: dict[str, ImageContents] = {}  # by the request: many services may have one image
     for key, request in requests.items():
-        image, text = request["image"], json.dumps(request)
+        image, text = request.image, json_records.dump(request)
         if text in known:
             found[key] = known[text]
             continue
         try:
-            if request["may_pull"] and _inspect_image(image) is None:
-                _pull(image, request["login"])
-            running = _running_image(request["service"]) if request["service"] else ""
+            if request.may_pull and _inspect_image(image) is None:
+                _pull(image, request.login)
+            running = _running_image(request.service) if request.service else ""
             details = _inspect_image(running or image)
             if details is not None:
                 found[key] = known[text] = _contents(details, request)
         except OSError as error:
             errors[key] = str(error)
     is_full = any(_NO_SPACE.search(each) for each in errors.values())
-    return {"found": found, "errors": errors, "full_disk": _fullest_disk() if is_full else ""}
+    return NodeImages(found, errors, _fullest_disk() if is_full else "")
 
 
 def _fullest_disk() -> str:
@@ -77,7 +155,7 @@ def _fullest_disk() -> str:
 
 def _running_image(service: str) -> str:
     """Return its id. The node may have given its tag to another image since."""
-    containers = _containers_with(f"{_SERVICE_LABEL}={service}")
+    containers = _containers_with(f"{SERVICE_LABEL}={service}")
     return next((each["ImageID"] for each in containers if each["State"] == "running"), "")
 
 
@@ -107,15 +185,15 @@ def _pull(image: str, login: str) -> None:
         raise OSError(f"the Engine's answer is unclear: {error}") from error
 
 
-def _contents(details: "dict[str, Any]", request: "dict[str, Any]") -> "dict[str, Any]":
+def _contents(details: JsonObject, request: ImageRequest) -> ImageContents:
     declared = (details.get("Config") or {}).get("Volumes") or ()
     volumes = sorted({posixpath.normpath(posixpath.join("/", each)) for each in declared})
-    anonymous = set(volumes).difference(request["mounted"]).union(request["anonymous"])
-    filled = _filled(details["Id"], anonymous) if anonymous and request["has_data"] else []
-    return {"volumes": volumes, "filled": filled, "pulled_as": details.get("RepoDigests") or []}
+    anonymous = set(volumes).difference(request.mounted).union(request.anonymous)
+    filled = _filled(details["Id"], anonymous) if anonymous and request.has_data else []
+    return ImageContents(tuple(volumes), tuple(filled), tuple(details.get("RepoDigests") or ()))
 
 
-def _filled(image_id: str, targets: "set[str]") -> "list[str]":
+def _filled(image_id: str, targets: set[str]) -> list[str]:
     """Return the paths at which an image has files. The Engine copies these to a new container."""
     for each in _containers_with(_PROBE_LABEL):
         if each["Created"] < time.time() - _PROBE_LIFETIME_S:
@@ -144,134 +222,113 @@ def _has_content(directory: str) -> bool:
 # -- Volumes and directories
 
 
-def volumes_and_containers(sources: "list[str]", other_paths: "list[str]") -> "dict[str, Any]":
-    """Return the fields of `NodeListings`.
-
-    `sources` are the paths and volumes to look into. Of `other_paths`, only the links matter.
-    """
-    volumes = ask_engine("/volumes")["Volumes"] or []
-    containers = ask_engine("/containers/json?all=1")
-    blocked, created, directories = [], {}, {}
-    for volume in volumes:
-        directory = directories[volume["Name"]] = volume.get("Mountpoint") or "/"
-        if volume["Driver"] == "local":
-            file = os.path.join(os.path.dirname(directory), paths.VOLUME_IDENTITY_NAME)
-            if os.path.exists(file):
-                created[volume["Name"]] = read_text(file)
-            if not os.path.exists(directory):
-                blocked.append(volume["Name"])
-    anonymous = [each for container in containers for each in _anonymous_volumes(container)]
-    names = [*sources, *(each["volume"] for each in anonymous)]
+def volumes_and_containers(sources: Sequence[str], other_paths: Sequence[str]) -> Listings:
+    """Look into the paths and volumes of `sources`. Of `other_paths`, only the links matter."""
+    # The containers come first, so that a task that is starting has its volumes in the list.
+    containers = list(map(ListedContainer, ask_engine("/containers/json?all=1")))
+    volumes = {each.name: each for each in map(Volume, ask_engine("/volumes")["Volumes"] or ())}
+    local = [each for each in volumes.values() if each.driver == "local"]
+    created = {}
+    for volume in local:
+        file = os.path.join(os.path.dirname(volume.mount_point), paths.VOLUME_IDENTITY_NAME)
+        if os.path.exists(file):
+            created[volume.name] = read_text(file)
+    anonymous = [each for it in containers for each in _anonymous_volumes(it, volumes)]
+    directories = {name: volume.mount_point or "/" for name, volume in volumes.items()}
+    names = [*sources, *(each.volume for each in anonymous)]
     places = {each: each if each.startswith("/") else directories.get(each, "") for each in names}
     states = in_threads(_state_of, places.values(), _SEARCH_TIMEOUT_S)
-    report = json.loads(read_text(paths.VOLUMES_REPORT) or "{}")
-    return {
-        "mounts": read_text(paths.MOUNT_TABLE),
-        "volumes": volumes,
-        "containers": list(map(_container, containers)),
-        "blocked": blocked,
-        "created": created,
-        "restored": report.get("restored") or {},
+    listings = Listings(
+        mounts=read_text(paths.MOUNT_TABLE),
+        volumes=tuple(each.data for each in volumes.values()),
+        containers=tuple(map(_container, containers)),
+        blocked=tuple(each.name for each in local if not os.path.exists(directories[each.name])),
+        created=created,
+        restored=json.loads(read_text(paths.VOLUMES_REPORT) or "{}").get("restored") or {},
         # A file system that does not answer may well have files.
-        "contents": {source: states.get(place, "files") for source, place in places.items()},
-        "anonymous": anonymous,
-        "disks": _disks({each: places[each] for each in sources}, states, volumes),
-        **_real_paths([*sources, *other_paths], volumes, containers),
-    }
+        contents={source: states.get(place, "files") for source, place in places.items()},
+        anonymous=tuple(anonymous),
+        disks=_disks({each: places[each] for each in sources}, states, local),
+    )
+    mounted = [mount.source for each in containers for mount in each.mounts if mount.kind == "bind"]
+    wanted = {data_name(it) or "/" for it in (*sources, *other_paths, *mounted) if it[:1] == "/"}
+    wanted.update(str(each.path) for each in volumes.values() if each.is_bind)
+    return _with_real_paths(listings, wanted, local) if wanted else listings
 
 
-def _real_paths(sources: "list[str]", volumes: Any, containers: Any) -> "dict[str, Any]":
-    """Return what `NodePaths` needs to know, if any of these mounts is a path."""
-    mounts = [mount for each in containers for mount in each.get("Mounts") or ()]
-    sources = [*sources, *(each["Source"] for each in mounts if each["Type"] == "bind")]
-    sources += [str((each.get("Options") or {}).get("device")) for each in volumes]
-    wanted = {posixpath.normpath(each) for each in sources if each.startswith("/")}
-    if not wanted:
-        return {}
+def _with_real_paths(listings: Listings, wanted: set[str], local: Sequence[Volume]) -> Listings:
+    """Add what `NodePaths` needs to know about these paths."""
     fstab = read_text(paths.FSTAB)
-    wanted.update(re.findall(r"(?m)^\s*[^#\s]\S*\s+(/\S*)", fstab))
-    real = in_threads(os.path.realpath, wanted, _SEARCH_TIMEOUT_S)
-    for volume in (each for each in volumes if each["Driver"] == "local"):
-        real[volume["Mountpoint"]] = os.path.realpath(volume["Mountpoint"])
+    mount_points = [data_name(each) or "/" for each in mounted_at_boot(fstab)]
+    real = in_threads(os.path.realpath, [*wanted, *mount_points], _SEARCH_TIMEOUT_S)
+    real |= {each.mount_point: os.path.realpath(each.mount_point) for each in local}
     links = {path: found for path, found in real.items() if found != path}
-    return {"mountinfo": read_text(paths.MOUNT_INFO), "fstab": fstab, "real_paths": links}
+    return replace(listings, mountinfo=read_text(paths.MOUNT_INFO), fstab=fstab, real_paths=links)
 
 
-def _disks(places: "dict[str, str]", states: "dict[str, str]", volumes: Any) -> "dict[str, Any]":
-    """Return a `Disk` for each source without files. A volume that does not exist has no place."""
+def _disks(
+    places: Mapping[str, str], states: Mapping[str, Contents], local: Sequence[Volume]
+) -> dict[str, Disk]:
+    """Return the disk of each source without files. A volume that does not exist has no place."""
     new = {key: it for key, it in places.items() if states.get(it, "files") != "files"}
     if "" in new.values():
         # `/info` is slow, because it runs several programs.
-        known = [each["Mountpoint"] for each in volumes if each["Driver"] == "local"]
-        parents = [posixpath.dirname(posixpath.dirname(each)) for each in known]
+        parents = [posixpath.dirname(posixpath.dirname(each.mount_point)) for each in local]
         directory = parents[0] if parents else ask_engine("/info")["DockerRootDir"] + "/volumes"
         new = {source: place or directory for source, place in new.items()}
     found = in_threads(_disk_of, new.values(), _SEARCH_TIMEOUT_S)
     return {source: found[place] for source, place in new.items() if found.get(place)}
 
 
-def _disk_of(path: str) -> "dict[str, int] | None":
+def _disk_of(path: str) -> Disk | None:
     while not os.path.exists(path):
         path = os.path.dirname(path) or "/"
     with contextlib.suppress(OSError):
         disk = os.statvfs(path)
-        block = disk.f_frsize
-        return {"free_bytes": disk.f_bavail * block, "size_bytes": disk.f_blocks * block}
+        return Disk(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
     return None
 
 
-def _container(listed: "dict[str, Any]") -> "dict[str, Any]":
+def _container(listed: ListedContainer) -> JsonObject:
     """Add the restart policy of a stopped container, which `always` starts again at boot."""
-    container = {key: listed.get(key) for key in ("Id", "Names", "State", "Labels", "Mounts")}
-    is_task = _SERVICE_LABEL in (listed.get("Labels") or {})
-    if listed.get("State") == "exited" and listed.get("Mounts") and not is_task:
-        details = ask_engine_or_none(f"/containers/{listed['Id']}/json") or {}
+    container = {key: listed.data.get(key) for key in ("Id", "Names", "State", "Labels", "Mounts")}
+    if listed.state == "exited" and listed.mounts and not listed.service:
+        details = ask_engine_or_none(f"/containers/{listed.id}/json") or {}
         policy = (details.get("HostConfig") or {}).get("RestartPolicy")
         container["HostConfig"] = {"RestartPolicy": policy}
     return container
 
 
-def _anonymous_volumes(listed: "dict[str, Any]") -> "list[dict[str, Any]]":
-    """Return the `AnonymousVolume`s of a task, or the one that a container holds.
+def _anonymous_volumes(
+    container: ListedContainer, volumes: Mapping[str, Volume]
+) -> Iterator[AnonymousVolume]:
+    """Yield those of a task, or the one that a container holds.
 
     Those of a stopped task matter only if it has written to them.
     """
-    labels = listed.get("Labels") or {}
-    if CARRY_LABEL in labels:
-        return [{**json.loads(labels[CARRY_LABEL]), "is_held": True}]
-    if _SERVICE_LABEL not in labels or listed.get("State") not in ("running", "paused", "exited"):
-        return []
-    is_stopped = listed["State"] == "exited"
-    return [
-        {
-            "service": labels[_SERVICE_LABEL],
-            "volume": mount["Name"],
-            "target": posixpath.normpath(mount["Destination"]),
-            "image_id": listed["ImageID"],
-            "is_stopped": is_stopped,
-        }
-        for mount in listed.get("Mounts") or ()
-        if mount.get("Driver") == "local" and _ANONYMOUS_VOLUME.fullmatch(mount.get("Name") or "")
-        if not is_stopped or _has_written(listed["Id"], mount["Source"])
-    ]
+    if label := container.labels.get(CARRY_LABEL):
+        yield replace(json_records.load(AnonymousVolume, label), is_held=True)
+        return
+    if not container.service or container.state not in ("running", "paused", "exited"):
+        return
+    is_stopped, image_id = container.state == "exited", container.data["ImageID"]
+    for mount in container.mounts:
+        volume = volumes.get(mount.volume, Volume())
+        if not (volume.is_anonymous and volume.driver == "local"):
+            continue
+        if not is_stopped or _has_written(container, volume):
+            target = posixpath.normpath(mount.target)
+            yield AnonymousVolume(
+                container.service, volume.name, target, image_id, is_stopped=is_stopped
+            )
 
 
-def _has_written(container_id: str, directory: str) -> bool:
-    """The test of `search_command` in machine/volumes/new_files.py, which explains it."""
-    data_root = os.path.normpath(os.path.join(directory, "../../.."))
-    try:
-        started = os.stat(os.path.join(data_root, "containers", container_id, "hostname"))
-        for parent, _, names in os.walk(directory):
-            for name in names:
-                if os.lstat(os.path.join(parent, name)).st_ctime_ns > started.st_mtime_ns:
-                    return True
-    except OSError:
-        return os.path.exists(directory)
-    return False
+def _has_written(container: ListedContainer, volume: Volume) -> bool:
+    command = search_command(container, volume)
+    return os.path.exists(volume.mount_point) and has_new_file(command, _SEARCH_TIMEOUT_S)
 
 
-def _state_of(path: str) -> str:
-    """Return `missing`, `empty` or `files`. A tree of directories without a file is empty."""
+def _state_of(path: str) -> Contents:
     if not os.path.exists(path):
         return "missing"
     if not os.path.isdir(path):
@@ -283,22 +340,33 @@ def _state_of(path: str) -> str:
     return "empty"
 
 
+def make_directories(directories: Sequence[str]) -> None:
+    """Create them for root, as the Engine does for Compose."""
+    os.umask(0o022)
+    for directory in directories:
+        os.makedirs(directory, exist_ok=True)
+
+
 # -- Carrying the data of an anonymous volume into a named one
 #
 # The Engine removes a task's anonymous volumes together with its container. `hold` prevents that,
 # and its container tells the next command about the volume if this one is killed.
 
 
-def hold(anonymous: "dict[str, Any]") -> None:
-    volume = anonymous["volume"]
+def hold(anonymous: AnonymousVolume) -> None:
+    volume = anonymous.volume
     if not _holders(volume):
         ask_engine(f"/volumes/{volume}")  # or the container would create an empty one
-        mount = {"Type": "volume", "Source": volume, "Target": anonymous["target"]}
+        mount: JsonObject = {"Type": "volume", "Source": volume, "Target": anonymous.target}
         mount["VolumeOptions"] = {"NoCopy": True}
-        _create_container(anonymous["image_id"], {CARRY_LABEL: json.dumps(anonymous)}, [mount])
+        _create_container(anonymous.image_id, {CARRY_LABEL: json_records.dump(anonymous)}, [mount])
 
 
-def carry(volume: str, destination: str, labels: "dict[str, str]") -> None:
+def scale_to_zero(service: str) -> None:
+    run("docker", "service", "scale", "--detach", f"{service}=0", timeout_s=_SCALE_TIMEOUT_S)
+
+
+def carry(volume: str, destination: str, labels: Mapping[str, str]) -> None:
     """Rename one volume's directory to that of the other, so that it is never in both or neither.
 
     Without a destination, the anonymous volume only loses its holder.
@@ -333,14 +401,14 @@ def _sync_directory(path: str) -> None:
         os.close(descriptor)
 
 
-def _holders(volume: str) -> "list[dict[str, Any]]":
+def _holders(volume: str) -> list[JsonObject]:
     return [each for each in _containers_with(CARRY_LABEL) if volume in each["Labels"][CARRY_LABEL]]
 
 
 # -- Containers that are never started
 
 
-def _create_container(image_id: str, labels: "dict[str, str]", mounts: "list[Any]") -> str:
+def _create_container(image_id: str, labels: Mapping[str, str], mounts: list[Any]) -> str:
     body = {
         "Image": image_id,
         "Entrypoint": ["/never-started"],

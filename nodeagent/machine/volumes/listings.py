@@ -9,6 +9,9 @@ from pathlib import Path
 from nodeagent.core.json_records import JsonView, flag, mapping, number, text, texts, views
 from nodeagent.machine.swarm.services import SwarmService
 
+SERVICE_LABEL = "com.docker.swarm.service.name"  # of a task's container
+#: Of a container that is never started. The Engine cannot remove a volume that it mounts.
+CARRY_LABEL = "nodeagent.carry"
 _ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
 
 
@@ -89,7 +92,7 @@ class ListedContainer(JsonView):
     @property
     def service(self) -> str:
         """The name of the service whose task it is; "" for any other container."""
-        return str(self.labels.get("com.docker.swarm.service.name", ""))
+        return str(self.labels.get(SERVICE_LABEL, ""))
 
     @property
     def task_id(self) -> str:

@@ -16,9 +16,8 @@ from dataclasses import replace
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.data_on_node import CARRY_LABEL
 from nodeagent.machine.swarm.services import Mount, SwarmService
-from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.machine.volumes.listings import CARRY_LABEL, ListedContainer, Volume
 from nodeagent.machine.volumes.new_files import search_command
 from nodeagent.shared.records.volume_records import AnonymousVolume
 from nodeagent.shared.volumes.mounts import classify

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from nodeagent.laptop.deploy import on_node
-from nodeagent.machine.ssh.remote_script import script_for
+from tests.lab.rig.calls import call_on
 from tests.lab.rig.host import wait_until
 from tests.lab.scenarios.restored_swarm import boot
 
@@ -54,7 +52,6 @@ def machine(lab):
 )
 def test_a_rate_limit_is_not_a_refusal(machine, image, is_refused):
     logins = {f"127.0.0.1:5000/{image}": ""}
-    machine.write("/root/ask.py", script_for(on_node.ask_registries, logins))
-    [answer] = json.loads(machine.sh("python3 /root/ask.py"))["answers"].values()
+    [answer] = call_on(machine, on_node.ask_registries, logins).values()
     print(answer)
     assert answer["is_refused"] == is_refused, answer

@@ -6,7 +6,6 @@ ports are: in the chain DOCKER, each with a docker-proxy, and for IPv6 too.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 
 import pytest
@@ -14,10 +13,10 @@ import pytest
 from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.engine.containers import CONTAINER_START_S
 from nodeagent.laptop.deploy import on_node
-from nodeagent.machine.ssh.remote_script import script_for
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import finding_with, wait_healthy
 from tests.lab.rig import images
+from tests.lab.rig.calls import call_on
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -67,8 +66,7 @@ def test_diagnose_takes_no_port_for_a_leak(server: Machine) -> None:
 )
 def test_a_taken_port_closes_all_ports_of_its_service(server: Machine) -> None:
     server.sh(f"docker run -d --stop-signal KILL --name old -p 8091:80 {WEB}", timeout_s=120)
-    listed = server.run("python3", "-", input=script_for(on_node.taken_ports), timeout_s=120)
-    holders = json.loads(listed.stdout)["holders"]
+    holders = call_on(server, on_node.taken_ports)
     assert (holders["8091/tcp"], holders["8500/tcp"]) == ("container old", "consul")
     assert "80/tcp" not in holders, "a service has it"
 

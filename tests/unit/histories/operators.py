@@ -30,15 +30,16 @@ from nodeagent.commands.parser import make_parser
 from nodeagent.commands.restore import parse_subject
 from nodeagent.core import json_records
 from nodeagent.core.errors import NodeagentError
-from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
+from nodeagent.laptop.deploy.on_node import EngineFacts, RegistryAnswer, SendResult
 from nodeagent.laptop.deploy.read.files import read_project
 from nodeagent.laptop.deploy.releases import rollback
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.target import EngineFacts, NodeImages, NodeListings, SendResult
+from nodeagent.laptop.deploy.target import NodeListings
 from nodeagent.laptop.deploy.translate.stack import translate
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.docker.data_on_node import ImageContents, NodeImages
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, with_constraints
 from nodeagent.shared.backups.choice import Selection

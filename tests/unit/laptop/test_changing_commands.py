@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import io
 import itertools
-import json
 import logging
 import os
 import re
@@ -98,31 +97,16 @@ def with_a_stack(monkeypatch):
     """The Engine is a stand-in, which creates the service if its volume has a record."""
     laptop = a_cluster(monkeypatch)
     Path("stack.yaml").write_text(STACK)
-    read, labelled = laptop.shell._read, list[str]()
+    labelled = []
     releases, network = StoredReleases(), {"Id": "1", "Name": "site_default", "Scope": "swarm"}
     network["Driver"] = "overlay"
 
-    def read_more(node, script, arguments):
-        if "json.dumps(engine_facts(" in script:
-            facts = {"key": "k", "networks": [network], "now": 0}
-            return json.dumps({"files": {"config": releases.of("site")}, **facts})
-        if "json.dumps(ask_registries(" in script:
-            return json.dumps({"answers": {}})
-        if "json.dumps(examine_images(" in script:
-            return json.dumps({"found": {"site_db": {}}, "errors": {}})
-        if "json.dumps(stored_releases(" in script:
-            return json.dumps({"configs": releases.of("site")})
-        if "json.dumps(volumes_and_containers(" in script:
-            lists = dict.fromkeys(("volumes", "containers", "blocked"), ())
-            return json.dumps({"mounts": "", "created": {}, "restored": {}, **lists})
-        return read(node, script, arguments)
-
-    def label_nodes(_target, updates):
+    def label_nodes(_server, updates):
         laptop.shell.before_change(laptop["alder"], "labels")
         labelled.extend(each.node_id for each in updates)
         return target.SendResult(len(updates), "")
 
-    def send(_target, objects, services):
+    def send(_server, objects, services):
         laptop.shell.before_change(laptop["alder"], "send")
         releases.store(objects)
         if services:
@@ -131,9 +115,13 @@ def with_a_stack(monkeypatch):
             laptop.model.services[:] = [Service("site_db", node, stack="site", template=template)]
         return target.SendResult(len(objects) + len(services), "")
 
-    monkeypatch.setattr(laptop.shell, "_read", read_more)
-    monkeypatch.setattr(target.DeployTarget, "label_nodes", label_nodes)
-    monkeypatch.setattr(target.DeployTarget, "send", send)
+    shell, facts = laptop.shell, {"key": "k", "networks": [network], "now": 0}
+    shell.engine_facts = lambda *_: {"files": {"config": releases.of("site")}, **facts}
+    shell.ask_registries = lambda *_: {}
+    shell.examine_images = lambda *_: {"found": {"site_db": {}}, "errors": {}}
+    shell.stored_releases = lambda _node, stack: releases.of(stack)
+    shell.volumes_and_containers = lambda *_: target.Listings("", (), (), (), {}, {})
+    shell.label_nodes, shell.send = label_nodes, send
     vars(laptop)["releases"] = releases
     return laptop
 

@@ -7,10 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.core import json_records
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.releases.releases import UP, History
-from nodeagent.laptop.deploy.target import EngineFacts
 from nodeagent.shared.records.volume_records import location_constraint
 from nodeagent.shared.service_state import job_result
 from nodeagent.shared.volumes.judge import find_live_copy
@@ -59,7 +57,7 @@ def swarm(sample, monkeypatch):
     monkeypatch.setattr(on_node, "ask_engine", {**answers, "/swarm": {}}.get)
     monkeypatch.setattr(on_node, "output_of", lambda *_argv: "")
     monkeypatch.setattr(on_node, "read_text", lambda path: sample.peek("server1", path))
-    return RecordedSwarm(sample, json_records.from_json(EngineFacts, on_node.engine_facts([])))
+    return RecordedSwarm(sample, on_node.engine_facts([]))
 
 
 @since(DEPLOY)

@@ -18,10 +18,11 @@ from nodeagent.laptop.deploy.apply.handover import OUT_OF_SEQUENCE, RETRY_S, Han
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
 from nodeagent.laptop.deploy.apply.retirement import Retirement
 from nodeagent.laptop.deploy.apply.rollout import EXITED, SETTLING, ServiceOutcome, StackRollout
+from nodeagent.laptop.deploy.on_node import ObjectRequest, ServiceRequest
 from nodeagent.laptop.deploy.plan.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import ServiceChange
-from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest, ServiceRequest
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock

@@ -10,9 +10,10 @@ from nodeagent.core.advice import Fix, Say
 from nodeagent.core.control_characters import one_line, shell_command
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.on_node import LabelUpdate
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import ServiceChange
-from nodeagent.laptop.deploy.target import DeployTarget, LabelUpdate
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock

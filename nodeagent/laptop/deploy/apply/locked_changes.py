@@ -10,14 +10,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.target import (
-    AnonymousVolume,
-    DeployTarget,
-    LabelUpdate,
-    ObjectRequest,
-    SendResult,
-    ServiceRequest,
-)
+from nodeagent.laptop.deploy.on_node import LabelUpdate, ObjectRequest, SendResult, ServiceRequest
+from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.machine.docker.data_on_node import AnonymousVolume
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import backed_up_services

@@ -6,7 +6,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
-from nodeagent.laptop.deploy.target import DeployTarget, ServiceRequest
+from nodeagent.laptop.deploy.on_node import ServiceRequest
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared import jobs
 from nodeagent.shared.swarm_listing import SwarmListing

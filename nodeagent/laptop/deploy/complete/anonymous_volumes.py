@@ -12,9 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.json_text import nested_object
-from nodeagent.laptop.deploy.complete.images import Image, ImageContents
+from nodeagent.laptop.deploy.complete.images import Image
 from nodeagent.laptop.deploy.refusal import Refusal
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
+from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, Mount, SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing

@@ -14,10 +14,12 @@ from dataclasses import dataclass, field, replace
 
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.deploy.complete import images
-from nodeagent.laptop.deploy.complete.images import Image, ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.complete.images import Image
 from nodeagent.laptop.deploy.complete.kept_images import EarlierImage, EarlierImages
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec, StackSpecs
-from nodeagent.laptop.deploy.target import DeployTarget, ImageRequest, NodeImages
+from nodeagent.laptop.deploy.target import DeployTarget
+from nodeagent.machine.docker.data_on_node import ImageContents, ImageRequest, NodeImages
 from nodeagent.machine.docker.image_names import registry_of, repository_of
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService

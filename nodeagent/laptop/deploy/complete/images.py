@@ -8,8 +8,9 @@ from dataclasses import field
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec
+from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.machine.docker.image_names import familiar_name
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -18,31 +19,6 @@ from nodeagent.machine.swarm.services import SwarmService
 #: A label of a service: the volumes that its image declares, so that no node has to be asked again.
 VOLUMES_LABEL = "nodeagent.image-volumes"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # as nodes and as images name them
-
-
-@frozen_dataclass
-class ImageContents:
-    volumes: tuple[str, ...] = ()  # the paths that the image declares
-    filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
-    pulled_as: tuple[str, ...] = ()  # each is `REPOSITORY@DIGEST`
-
-
-@frozen_dataclass
-class RegistryAnswer:
-    """A registry has either described an image, refused that, or not answered."""
-
-    found: JsonObject | None = None  # of `GET /distribution/NAME/json`
-    error: str = ""  # in the words of the registry, or of the Engine
-    is_refused: bool = False
-    login_error: str = ""  # if it has described the image only without the user's login
-
-    @property
-    def accepts_login(self) -> bool:
-        return self.found is not None and not self.login_error
-
-    @property
-    def digest(self) -> str:
-        return str(nested_object(self.found or {}, "Descriptor").get("digest") or "")
 
 
 @frozen_dataclass

@@ -12,7 +12,8 @@ from functools import cached_property
 from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.deploy.target import Contents, NodeListings
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.machine.docker.data_on_node import Contents
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
 from nodeagent.shared.records.directory_records import DirectoryDisk

@@ -16,7 +16,8 @@ from pathlib import PurePosixPath
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.complete.images import Image
-from nodeagent.laptop.deploy.target import AnonymousVolume, NodeListings
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.machine.docker.data_on_node import AnonymousVolume
 from nodeagent.machine.docker.image_names import repository_of
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Mount, SwarmService

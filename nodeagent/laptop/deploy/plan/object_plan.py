@@ -16,9 +16,9 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.on_node import ObjectRequest
 from nodeagent.laptop.deploy.refusal import Refusal
 from nodeagent.laptop.deploy.specs import FileSpec, NetworkSpec, ServiceSpec, StackSpecs
-from nodeagent.laptop.deploy.target import ObjectRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, Mount, SwarmService

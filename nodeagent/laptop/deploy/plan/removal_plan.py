@@ -10,7 +10,6 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.observe import Observation
-from nodeagent.laptop.deploy.on_node import RELEASE_LABEL
 from nodeagent.laptop.deploy.plan.object_plan import used_files
 from nodeagent.laptop.deploy.releases.releases import History
 from nodeagent.laptop.deploy.target import NodeListings
@@ -18,6 +17,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import STACK_LABEL, Mount, SwarmService
 from nodeagent.machine.volumes.listings import ListedContainer, Volume
 from nodeagent.shared.backups.backup_volumes import is_source_of, mounts
+from nodeagent.shared.records.release_records import RELEASE_LABEL
 from nodeagent.shared.volumes.mounts import classify
 
 Use = tuple[SwarmService, Mount]

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop.deploy.refusal import Refusal
 from nodeagent.laptop.deploy.specs import StackSpecs
-from nodeagent.laptop.deploy.target import TakenPorts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import BINDS_INGRESS_PORTS_SINCE, Port, SwarmService
 from nodeagent.shared.swarm_listing import SwarmListing
@@ -24,14 +23,14 @@ def nodes_at_risk(stack: StackSpecs, swarm: SwarmListing) -> list[SwarmNode]:
 
 
 def refuse_taken_ports(
-    stack: StackSpecs, swarm: SwarmListing, taken: Mapping[str, TakenPorts]
+    stack: StackSpecs, swarm: SwarmListing, taken: Mapping[str, Mapping[str, str]]
 ) -> Iterator[Refusal]:
     """`taken` is by the node's name. Only the first node with a conflict is named for a port."""
     for wanted in stack.services:
         for port in _new_ports(wanted.service, swarm):
             name = f"{port.published}/{port.protocol}"
             for node in swarm.nodes:
-                holder = taken[node.name].holders.get(name) if node.name in taken else None
+                holder = taken.get(node.name, {}).get(name)
                 if holder and (effect := _effect(node, port.protocol)):
                     message = f"{holder[:MAX_NAME_LENGTH]} has the port {name} on {node.name}"
                     advice = "Free that port, publish another one, or use `mode: host`."

@@ -9,10 +9,11 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.apply.locked_changes import LockedChanges
+from nodeagent.laptop.deploy.on_node import ObjectRequest
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.releases import releases
 from nodeagent.laptop.deploy.releases.releases import UNFINISHED, UP, Content, History, Release
-from nodeagent.laptop.deploy.target import DeployTarget, ObjectRequest
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.shared.jobs import has_done_its_work
 from nodeagent.shared.service_state import states_of
 from nodeagent.shared.swarm_listing import SwarmListing

@@ -19,12 +19,12 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.laptop.deploy.complete.images import VOLUMES_LABEL
 from nodeagent.laptop.deploy.observe import Observation
+from nodeagent.laptop.deploy.on_node import ObjectRequest
 from nodeagent.laptop.deploy.plan import fields
 from nodeagent.laptop.deploy.plan.object_plan import FileId, used_files
 from nodeagent.laptop.deploy.plan.plan import Plan
 from nodeagent.laptop.deploy.plan.service_plan import LOGIN_LABEL, ServiceChange, with_network_names
 from nodeagent.laptop.deploy.specs import IMAGE_LABEL, Condition
-from nodeagent.laptop.deploy.target import ObjectRequest
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import (

@@ -15,7 +15,6 @@ from nodeagent.agent.converge.cycle import StepResult, run_cycle
 from nodeagent.agent.converge.retirement import RetireAllJobs
 from nodeagent.agent.features import jobs
 from nodeagent.core.errors import HostError, NoAnswer
-from nodeagent.laptop.deploy import on_node
 from nodeagent.laptop.deploy.releases import releases
 from nodeagent.machine.docker.responses import parse_log_lines
 from nodeagent.machine.host_wrappers import with_methods
@@ -32,7 +31,6 @@ from nodeagent.machine.swarm.services import (
 from nodeagent.shared.jobs import spec_with_result
 from nodeagent.shared.records.job_records import JobResult
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.release_records import RELEASE_LABEL
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import World
 
@@ -296,10 +294,6 @@ def test_a_restored_swarm_starts_no_job(keys: JsonObject, state: str) -> None:
     RetireAllJobs().apply(manager.host)
     assert manager.result is not None
     assert manager.result.error == "it had not finished when the backup was taken"
-
-
-def test_the_script_for_servers_has_the_same_label_for_releases() -> None:
-    assert on_node.RELEASE_LABEL == RELEASE_LABEL
 
 
 def test_a_log_is_read_with_and_without_a_terminal() -> None:

@@ -17,18 +17,10 @@ from unittest.mock import Mock
 import yaml
 
 from nodeagent.core import json_records
-from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
-from nodeagent.laptop.deploy.target import (
-    AnonymousVolume,
-    Disk,
-    EngineFacts,
-    NodeImages,
-    NodeListings,
-    SendResult,
-    ServiceRequest,
-    TakenPorts,
-)
+from nodeagent.laptop.deploy.on_node import EngineFacts, RegistryAnswer, SendResult, ServiceRequest
+from nodeagent.laptop.deploy.target import NodeListings
+from nodeagent.machine.docker.data_on_node import AnonymousVolume, Disk, ImageContents, NodeImages
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import NodeDescription, SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -185,7 +177,7 @@ class SimulatedSwarm:
         return []
 
     def read_taken_ports(self, nodes):
-        return {node.name: TakenPorts(self.taken_ports.get(node.name, {})) for node in nodes}
+        return {node.name: self.taken_ports.get(node.name, {}) for node in nodes}
 
     def login_ports(self):
         return set()

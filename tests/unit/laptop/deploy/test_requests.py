@@ -13,12 +13,13 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.laptop.deploy.target import DeployTarget, SendResult
+from nodeagent.laptop.deploy.on_node import SendResult
+from nodeagent.laptop.deploy.target import DeployTarget
 from nodeagent.machine.swarm.services import SwarmService
 from tests.unit.branches import Killed
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
 
-#: Each call of these is one script over SSH, on one machine or on several at the same time.
+#: Each call of these is one call over SSH, on one machine or on several at the same time.
 REMOTE = {name for name in vars(DeployTarget) if not name.startswith("_")}
 REMOTE -= {"consul", "unlisted", "login_ports"}
 
@@ -259,8 +260,11 @@ def test_the_lock_is_confirmed_before_each_batch_of_services(monkeypatch, keeps_
 @pytest.mark.parametrize("program", ["send", "label_nodes", "remove"])
 @pytest.mark.parametrize(("end", "count"), [("", 3), ("is late", 1), ("is interrupted", 1)])
 def test_a_node_makes_no_change_that_could_outlast_the_lock(program, end, count):
-    requests = [{"path": "/", "body": {}, "node_id": "", "labels": {}}] * 3
-    arguments = {"send": (requests, []), "label_nodes": (requests,), "remove": ("x", ["a"] * 3)}
+    arguments = {
+        "send": '[on_node.ObjectRequest("", "/", {})] * 3, []',
+        "label_nodes": '[on_node.LabelUpdate("", {})] * 3',
+        "remove": '"x", ["a"] * 3',
+    }
     script = f"""
 import os, sys
 from nodeagent.laptop.deploy import on_node
@@ -269,6 +273,6 @@ on_node._BATCH_S = {-1 if end == "is late" else 1000}
 reader, writer = os.pipe()
 os.dup2(writer, 1)
 {"os.close(reader)" * (end == "is interrupted")}
-sys.exit(10 + on_node.{program}(*{arguments[program]})["count"])
+sys.exit(10 + on_node.{program}({arguments[program]}).count)
 """
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 10 + count

@@ -13,7 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.target import NodeListings, SendResult
+from nodeagent.laptop.deploy.on_node import SendResult
+from nodeagent.laptop.deploy.target import NodeListings
 from nodeagent.laptop.deploy.undeploy import Undeployment
 from nodeagent.machine.model import Op
 from nodeagent.machine.swarm.services import STACK_LABEL

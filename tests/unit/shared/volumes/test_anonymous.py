@@ -10,7 +10,7 @@ import pytest
 from nodeagent.agent.steps.disruption import dump_local_data, parse_local_data
 from nodeagent.machine.docker import data_on_node
 from nodeagent.machine.swarm.services import SwarmTask
-from nodeagent.machine.volumes.listings import ListedContainer, Volume
+from nodeagent.machine.volumes.listings import CARRY_LABEL, ListedContainer, Volume
 from nodeagent.machine.volumes.new_files import has_new_file
 from nodeagent.shared.disruption import (
     ClusterView,
@@ -104,7 +104,7 @@ def test_no_command_is_printed_for_a_path_that_workers_cannot_be_told():
 # -- Stopped tasks
 
 TASK = {"com.docker.swarm.service.name": "db", "com.docker.swarm.task.id": "t"}
-CARRIED = {data_on_node.CARRY_LABEL: json.dumps({"service": "db"})}
+CARRIED = {CARRY_LABEL: json.dumps({"service": "db"})}
 CONTAINERS: dict[str, dict[str, object]] = {
     "running": {"Id": "id", "State": "running", "Labels": TASK},
     "exited": {"Id": "id", "State": "exited", "Labels": TASK},
@@ -147,15 +147,16 @@ def test_a_node_finds_the_data_of_a_stopped_task(tmp_path, containers, is_writte
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_deploy_sees_the_same_data_of_a_stopped_task(tmp_path, monkeypatch, is_written):
-    _, mount = on_disk(tmp_path, is_written=is_written)
+    volume, mount = on_disk(tmp_path, is_written=is_written)
+    (volume.path / "link").symlink_to("README")  # only a file is data
     answers = {
-        "/volumes": {"Volumes": []},
+        "/volumes": {"Volumes": [volume.data]},
         "/containers/json?all=1": [CONTAINERS["exited"] | {"Mounts": [mount], "ImageID": "i"}],
     }
     monkeypatch.setattr(data_on_node, "ask_engine", answers.__getitem__)
     monkeypatch.setattr(data_on_node, "read_text", lambda _path: "")
-    found = data_on_node.volumes_and_containers([], [])["anonymous"]
-    assert [each["is_stopped"] for each in found] == [True] * is_written
+    found = data_on_node.volumes_and_containers([], []).anonymous
+    assert [each.is_stopped for each in found] == [True] * is_written
 
 
 def stopped_view(*, desired="shutdown", is_held=False, name="shop_db", has_service=True, **options):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.target import SendResult
+from nodeagent.laptop.deploy.on_node import SendResult
 from tests.unit.laptop.deploy.simulated_swarm import SimulatedSwarm
 
 SHOP = """

@@ -10,8 +10,9 @@ import pytest
 from nodeagent.cli import make_parser
 from nodeagent.commands import deploy as deploy_command
 from nodeagent.laptop.deploy.complete import images
-from nodeagent.laptop.deploy.complete.images import ImageContents, RegistryAnswer
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan_output import plan_json
+from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.shared.records.volume_records import Location, LocationHistory
 from tests.unit.laptop.deploy.data.test_data import (
     DATA,

@@ -8,10 +8,10 @@ import shlex
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.deploy.complete.images import ImageContents
 from nodeagent.laptop.deploy.deploy import Deployment
+from nodeagent.laptop.deploy.on_node import LabelUpdate
 from nodeagent.laptop.deploy.releases import rollback
-from nodeagent.laptop.deploy.target import LabelUpdate
+from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.volumes.mounts import volume_name
 from tests.unit.branches import Killed

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.core.quantities import GIB
-from nodeagent.laptop.deploy.complete.images import RegistryAnswer
-from nodeagent.laptop.deploy.target import Disk
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
+from nodeagent.machine.docker.data_on_node import Disk
 from nodeagent.machine.swarm.nodes import NodeDescription
 from tests.unit.laptop.deploy.data.test_data import CONCURRENT, app, file
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm

@@ -10,7 +10,7 @@ import pytest
 from nodeagent.core.advice import as_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.complete import images
-from nodeagent.laptop.deploy.complete.images import RegistryAnswer
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan_output import plan_json, plan_lines
 from nodeagent.machine.docker.image_names import registry_of
 from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm

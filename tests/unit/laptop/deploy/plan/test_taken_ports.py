@@ -65,7 +65,7 @@ def test_a_node_lists_its_programs_and_containers_but_no_tasks(monkeypatch):
     containers = [container("old", 81), container("task", 82, **{"com.docker.swarm.task.id": "1"})]
     monkeypatch.setattr(on_node, "output_of", lambda *_: SS)
     monkeypatch.setattr(on_node, "ask_engine", lambda _: containers)
-    assert on_node.taken_ports()["holders"] == {
+    assert on_node.taken_ports() == {
         "4789/udp": "the kernel",
         "53/udp": "systemd-resolve",
         "80/tcp": "nginx",
