@@ -38,11 +38,6 @@ class Exit(enum.IntEnum):
     BAD_SPEC = 78  # EX_CONFIG of sysexits.h
 
 
-def own_line(command: str) -> str:
-    """Deprecated: pass the command to the exception, or to `advise`."""
-    return f" {command}"
-
-
 class NodeagentError(Exception):
     """An error with a message for the operator and an exit code for the calling process."""
 

@@ -9,7 +9,8 @@ import threading
 import time
 from typing import IO, Any
 
-from nodeagent.core.errors import HostError, LoginError, own_line
+from nodeagent.core.advice import advise
+from nodeagent.core.errors import HostError, LoginError
 from nodeagent.machine.protocols import RemotePipe
 from nodeagent.machine.ssh.login import Login, RemoteResult
 from nodeagent.machine.ssh.pipes import CHUNK_BYTES, PipedProgram
@@ -62,7 +63,7 @@ class SshPipe:
     def wait(self) -> RemoteResult:
         result = self._ssh.result(self._ssh.exit_code(math.inf))
         if result.exit_code == SSH_ERROR_EXIT_CODE:
-            hint = "try:" + own_line(Login.parse(self._machine).command_line())
+            hint = advise("try:", Login.parse(self._machine).command_line())
             raise LoginError("run a command on", self._machine, "the connection has failed", hint)
         return result
 
