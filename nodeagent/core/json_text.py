@@ -16,6 +16,8 @@ from typing import Any
 
 from nodeagent.core.file_limits import MAX_LEVELS
 
+JsonObject = dict[str, Any]  # from another program's response, or from a file
+
 MAX_DIGITS = 19  # as many as 64 bits can need
 MAX_TIME_S = 1e11  # about 3,000 years after 1970; a later time is invalid
 

@@ -20,9 +20,7 @@ from typing import Any, Literal
 
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-
-JsonObject = dict[str, Any]  # from another program's response, or from a file
-
+from nodeagent.core.json_text import JsonObject as JsonObject
 
 # Adapters call it to signal progress (`alive`), or to report an event (`wake`).
 Callback = Callable[[], None]

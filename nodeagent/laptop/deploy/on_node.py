@@ -20,13 +20,13 @@ from typing import TypeVar
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import JsonObject
 from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
     ask_engine_or_none,
     connect_to_engine,
 )
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_programs import in_threads, output_of, read_text
 from nodeagent.machine.swarm.services import STACK_LABEL
 from nodeagent.machine.volumes.listings import ListedContainer

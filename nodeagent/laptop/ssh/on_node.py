@@ -15,13 +15,13 @@ from typing import Any
 
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import JsonObject
 from nodeagent.machine.docker.engine_requests import (
     ask_engine,
     ask_running_engine,
     is_engine_running,
 )
 from nodeagent.machine.docker.socket_owner import OtherEngineError, refuse_other_engine
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_programs import read_text, start_program
 from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
 from nodeagent.shared.volumes.sharing import possible_sharers

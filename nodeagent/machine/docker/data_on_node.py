@@ -18,6 +18,7 @@ from typing import Any, Literal
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import JsonObject
 from nodeagent.machine.docker.engine_requests import (
     EngineRefusal,
     ask_engine,
@@ -25,7 +26,6 @@ from nodeagent.machine.docker.engine_requests import (
     connect_to_engine,
 )
 from nodeagent.machine.linux.proc import mounted_at_boot
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process.subprocesses import run
 from nodeagent.machine.ssh.remote_programs import in_threads, read_text
 from nodeagent.machine.swarm.services import data_name

@@ -21,9 +21,8 @@ from nodeagent.core.json_records import (
     texts,
     views,
 )
-from nodeagent.core.json_text import nested_object
+from nodeagent.core.json_text import JsonObject, nested_object
 from nodeagent.machine.docker.timestamps import read_time
-from nodeagent.machine.model import JsonObject
 
 STACK_LABEL = "com.docker.stack.namespace"
 #: Labels of a service that runs once: shared/jobs.py.

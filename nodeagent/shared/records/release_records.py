@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
+from nodeagent.core.json_text import JsonObject
 
 RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
 RESULT_LABEL = "nodeagent.release-result"

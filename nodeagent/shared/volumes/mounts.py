@@ -13,9 +13,8 @@ from pathlib import PurePosixPath
 from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
+from nodeagent.core.json_text import JsonObject, nested_object
 from nodeagent.machine.linux.proc import parse_mount_table
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import Mount, SwarmService, data_name
 
 MountClass = Literal[

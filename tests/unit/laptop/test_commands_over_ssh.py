@@ -199,7 +199,6 @@ def test_data_on_a_node_stops_a_command_here_whichever_release_the_servers_have(
         "services": [{"ID": "1", "Version": {"Index": 1}, "Spec": spec}],
         "tasks": [{**task, "Status": {"State": "running"}}],
     }
-    machines.answers[""] = printed({"mounts": "", "volumes": []})
     assert main(typed.split()) == Exit.BLOCKED
     assert "--constraint-add node.hostname==worker1 db\n" in capfd.readouterr().err
     machines.answers[sent] = DONE

@@ -33,6 +33,7 @@ from nodeagent.machine.linux.proc_net import parse_listeners
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
+from nodeagent.machine.volumes.listings import Volume
 
 MAX_PULL_ERROR_LENGTH = 600
 NANOSECONDS = 10**9
@@ -257,7 +258,8 @@ class NodeExaminer:
             )
 
     def _source(self, source: str) -> Iterator[MountSource]:
-        path = source if source.startswith("/") else _volume_path(self._inspect_volume(source))
+        is_path = source.startswith("/")
+        path = source if is_path else _volume_path(Volume(self._inspect_volume(source)))
         if not path.startswith("/") or f"{path}/".startswith(_DIFFERENT_IN_SANDBOX):
             return
         status = self.host.files.status(Path(path))
@@ -270,10 +272,6 @@ def _container_as_holder(port: int, container: JsonObject) -> PortHolder:
     return PortHolder(port=port, container=container["Names"][0].lstrip("/"), service=service)
 
 
-def _volume_path(volume: JsonObject) -> str:
+def _volume_path(volume: Volume) -> str:
     """Return where a volume's files are; "" if they are there only while a container runs."""
-    options = nested_object(volume, "Options")
-    if "bind" in options.get("o", ""):
-        return str(options.get("device") or "")
-    is_plain = volume.get("Driver") == "local" and not options.get("device")
-    return str(volume.get("Mountpoint") or "") if is_plain else ""
+    return str(volume.path) if volume.driver == "local" and not volume.is_device else ""
