@@ -14,7 +14,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar
 
-from nodeagent.core import json_records, json_text, paths
+from nodeagent.core import json_text, paths
 from nodeagent.core.advice import Line, Say, advise, printable
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
 from nodeagent.core.errors import (
@@ -176,30 +176,6 @@ def refuse_too_old(cluster: RemoteCluster, name: str, version: str) -> None:
             f"release. First install {OLDEST_RELEASE} on this computer, and run:",
             upgrade,
         )
-
-
-def read_record(
-    cluster: ShellAccess,
-    machine: Target,
-    script: str,
-    record_type: type[json_records.Record],
-    *arguments: str,
-    timeout_s: float = COMMAND_TIMEOUT_S,
-) -> json_records.Record:
-    """Run a Python script on a machine, and return the record that it prints; raises HostError."""
-    answer = cluster.shell.call(
-        machine.ssh,
-        'python3 - "$@"',
-        *arguments,
-        stdin=script.encode(),
-        timeout_s=timeout_s,
-    )
-    if answer.exit_code != 0:
-        raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))
-    record = json_records.parse(record_type, answer.output)
-    if record is None:
-        raise HostError("inspect", machine.name, f"unclear answer: {one_line(answer.output[:200])}")
-    return record
 
 
 def query_json(
