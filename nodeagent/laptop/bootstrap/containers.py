@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from nodeagent.core import port_numbers
+from nodeagent.core.advice import Line
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.wrap_text import columns, fix_columns, wrap_paragraph
 from nodeagent.laptop.bootstrap import firewall_on_node
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.messages import failure_cause
+from nodeagent.laptop.ssh.messages import failure_cause, relayed_output
 from nodeagent.laptop.ssh.parallel import READY_TIMEOUT_S, in_parallel
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.ssh.remote_programs import run_nodeagent
@@ -73,17 +74,19 @@ def check_self_tests(shell: CheckedShell, targets: Sequence[Target]) -> None:
         raise RefusedError(_describe(heading, targets, failures))
 
 
-def _describe(heading: str, targets: Sequence[Target], failures: Mapping[str, SelfTest]) -> str:
+def _describe(
+    heading: str, targets: Sequence[Target], failures: Mapping[str, SelfTest]
+) -> list[Line]:
     """Return the failures in the order of the machines; those with the same one are grouped."""
     names_by_failure: dict[SelfTest, list[str]] = {}
     for target in targets:
         if failure := failures.get(target.name):
             alike = SelfTest(cause=failure.cause, evidence=failure.evidence, fix=failure.fix)
             names_by_failure.setdefault(alike, []).append(target.name)
-    lines = [heading]
+    lines: list[Line] = [heading]
     for failure, names in names_by_failure.items():
         lines += wrap_paragraph(one_line(f"{', '.join(names)}: {failure.cause}"), columns())
-        lines += failure.details(columns(), fix_columns() or columns())
+        lines += map(relayed_output, failure.details(columns(), fix_columns() or columns()))
         if not failure.fix:
             lines.append("  `nodeagent diagnose` on that machine shows more. Fix the cause.")
-    return "\n".join([*lines, "Then run this again."])
+    return [*lines, "Then run this again."]

@@ -100,7 +100,7 @@ def _plan_network(
         message = f"{network.name} already exists as a {present['Driver']} network of one node"
         advice = "If Compose has left it behind, stop that project, and remove the network:"
         docker = ("nodeagent", "ssh", directory.path, seen.server, "--", "docker")
-        remove = "  " + shell_command(*docker, "network", "rm", network.name)
+        remove = Fix(shell_command(*docker, "network", "rm", network.name))
         plan.refusals.append(_refusal(network, message, advice, remove))
     elif network.spec is None:
         words = ("docker", "network", "create", "--driver", "overlay", network.name)
