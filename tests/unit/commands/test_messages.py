@@ -6,6 +6,7 @@ import io
 import shlex
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from nodeagent.commands.messages import say
 from nodeagent.core.advice import Fix, advise, join_lines, render
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.progress import Progress
+from nodeagent.laptop.ssh import cluster
 from nodeagent.laptop.ssh.messages import relayed_output
 from nodeagent.machine import standard_streams
 
@@ -144,6 +146,14 @@ def test_a_command_from_a_node_can_be_pasted(monkeypatch, capfd, width, command)
     sys.stderr.write(sent)
     shown = f"To continue the restore that has not\n  finished:\n{command}\n"
     assert terminal.getvalue() == shown * 2
+
+
+@pytest.mark.parametrize(("option", "is_told"), [("--yes", True), ("--json", False)])
+def test_a_node_is_told_the_terminals_width(monkeypatch, option, is_told):
+    on_terminal(monkeypatch)
+    monkeypatch.setattr(cluster, "stream_program", stream := Mock(return_value=0))
+    cluster.follow_command(Mock(), Mock(), "move", option)
+    assert (stream.call_args.args[2][:2] == ["env", "NODEAGENT_COLUMNS=40"]) == is_told
 
 
 def test_the_command_in_a_files_hint_is_the_last_line(
