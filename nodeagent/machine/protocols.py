@@ -434,23 +434,6 @@ class Pki(Protocol):
         """Decrypt a text that `seal` encrypted for the seed's CA; None for any other text."""
 
 
-class RemoteSession(Protocol):
-    """A script that runs on another machine until it is closed, or until this process ends.
-
-    It receives an empty line every `SESSION_KEEPALIVE_S` (ssh/login.py), and so can detect that
-    this computer has gone to sleep or lost its network.
-    """
-
-    def ask(self, *, timeout_s: float) -> str:
-        """Send it the line `?`, and return the next line that it prints.
-
-        Raises HostError if it has ended, could not be started, or prints no line in time.
-        """
-
-    def close(self) -> None:
-        """Close its standard input, and wait briefly for it to exit."""
-
-
 class RemotePipe(Protocol):
     """The input and output of a function that runs on another machine.
 
@@ -488,39 +471,16 @@ class RemoteShell(Protocol):
     def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> RemotePipe:
         """Like `run_call`, but return as soon as the function has started."""
 
-    def run(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float
-    ) -> str:
-        """Run a shell script as root and return what it printed; `stdin` is its standard input.
-
-        `$1`, `$2` and so on are the arguments, whatever characters they contain. Raises LoginError
-        when no session can be opened, and HostError when the script fails or the machine's host key
-        differs from the known one.
-        """
-
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float
     ) -> RemoteResult:
-        """Like `run`, but a failed script is not an error: the result contains its exit code."""
+        """Run shell text that installs something, as root; raises as `run_call` does.
 
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        """Run a script whose output goes straight to the user, or to a file; return its exit code.
-
-        It has no time limit. Raises LoginError if the session cannot be opened or is interrupted.
+        `$1`, `$2` and so on are the arguments, whatever characters they contain.
         """
 
     def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
         """Run a program with this process's streams; return its exit code, or ssh's 255."""
-
-    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        """Start a script as `run` does, without waiting for it."""
 
     def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""

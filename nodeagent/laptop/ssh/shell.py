@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator
-from typing import IO
 
 from nodeagent.core.advice import Line, Say, advise
 from nodeagent.core.control_characters import one_line, shell_command
@@ -31,7 +30,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import identity_on_node
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, shared_property
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.protocols import RemotePipe, RemoteSession, RemoteShell
+from nodeagent.machine.protocols import RemotePipe, RemoteShell
 from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import Login, RemoteResult
@@ -115,36 +114,15 @@ class CheckedShell:
         with self._checked(machine):
             return self._client.open_pipe(machine, call, timeout_s=timeout_s)
 
-    def run(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        with self._checked(machine):
-            return self._client.run(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         with self._checked(machine):
             return self._client.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
 
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        with self._checked(machine):
-            return self._client.attach(machine, script, *arguments, output=output, stdin=stdin)
-
     def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
         with self._checked(machine):
             return self._client.interact(machine, *command, has_terminal=has_terminal)
-
-    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        with self._checked(machine):
-            return self._client.open_session(machine, script, *arguments)
 
     def known_host_key(self, machine: str) -> str:
         return self._client.known_host_key(machine)

@@ -14,17 +14,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import selectors
 import shlex
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
 from pathlib import Path
-from typing import IO
 
 from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import shell_command
@@ -35,14 +32,13 @@ from nodeagent.machine.ssh import connections, interpreter, pipes, remote_progra
 from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.connections import Connection
 from nodeagent.machine.ssh.interpreter import Interpreter, NotStartedError
-from nodeagent.machine.ssh.login import DEFAULT_USER, SESSION_KEEPALIVE_S, Login, RemoteResult
+from nodeagent.machine.ssh.login import DEFAULT_USER, Login, RemoteResult
 from nodeagent.machine.ssh.ssh_pipe import SSH_ERROR_EXIT_CODE, SshPipe
 
 CONNECT_TIMEOUT_S = 10
 MAX_EARLY_LOGINS = 8  # machines that a command logs in to before it knows which it needs
 MAX_EARLY_READ_S = 600.0
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
-MAX_LINE_BYTES = 4096
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 # The error message of `sudo -n`, in both sudo and sudo-rs.
 _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authentication) is req")
@@ -135,69 +131,6 @@ class KnownHosts:
             return subprocesses.run("ssh-keygen", *options, "-F", self.name, "-f", file)
         except HostError:
             return ""
-
-
-# -- Long-running sessions
-
-
-class SshSession:
-    """Implements `RemoteSession` with an ssh process, for example to hold a lock on a machine.
-
-    The script's standard input is a pipe from this process, so the script reads end-of-file if this
-    process is killed.
-    """
-
-    def __init__(self, machine: str, command: Sequence[str]) -> None:
-        self._machine = machine
-        pipe = subprocess.PIPE
-        try:
-            self._process = subprocess.Popen(
-                command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0
-            )
-        except OSError as error:
-            raise HostError("run", "ssh", error) from error
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._input = self._process.stdin
-        self._output = self._process.stdout
-        os.set_blocking(self._input.fileno(), False)
-        self._closed = threading.Event()
-        self._keepalive = threading.Thread(target=self._send_keepalives, daemon=True)
-        self._keepalive.start()
-
-    def ask(self, *, timeout_s: float) -> str:
-        self._send(b"?\n")
-        deadline = time.monotonic() + timeout_s
-        line = b""
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._output, selectors.EVENT_READ)
-            while len(line) < MAX_LINE_BYTES and selector.select(deadline - time.monotonic()):
-                byte = self._output.read(1)
-                if byte == b"\n":
-                    return line.decode("utf-8", "replace")
-                if not byte:
-                    break
-                line += byte
-        raise HostError("run a command on", self._machine, "its session gives no answer")
-
-    def close(self) -> None:
-        self._closed.set()
-        self._keepalive.join()
-        self._input.close()
-        try:
-            self._process.wait(SESSION_KEEPALIVE_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._output.close()
-
-    def _send_keepalives(self) -> None:
-        while not self._closed.wait(SESSION_KEEPALIVE_S):
-            self._send(b"\n")
-
-    def _send(self, line: bytes) -> None:
-        with contextlib.suppress(OSError):  # it has ended, and `ask` reports that
-            self._input.write(line)
 
 
 # -- Running commands
@@ -306,25 +239,10 @@ class SshClient:
     def _new_interpreter(self, machine: str) -> Interpreter:
         return Interpreter(self._ssh_command(machine, 'exec "$@"', interpreter.server_command()))
 
-    def run(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        """Run a shell script there and return what it printed; `stdin` is its standard input.
-
-        The arguments are its `$1`, `$2` and so on, whatever characters they contain. A user other
-        than root needs sudo without a password. Raises LoginError when ssh cannot open a session,
-        and HostError when the host key differs from the known one, or when the script fails; in
-        that case with the last line of its output.
-        """
-        result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-        if result.exit_code != 0:
-            raise HostError("set up", machine, result.last_line[:MAX_MESSAGE_CHARACTERS])
-        return result.output
-
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
-        """Like `run`, but a failed script is not an error: the result contains its exit code."""
+        """See `RemoteShell`. A user other than root needs sudo without a password."""
         deadline = time.monotonic() + timeout_s
         command = self._confirmed_command(machine, script, arguments)
         with (
@@ -366,29 +284,6 @@ class SshClient:
             hint = advise(hint).after("run ssh-add if your key has a passphrase, or ")
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
-    def attach(
-        self,
-        machine: str,
-        script: str,
-        *arguments: str,
-        output: IO[bytes] | None = None,
-        stdin: IO[bytes] | None = None,
-    ) -> int:
-        """Run a script whose output goes straight to the user, or to a file; return its exit code.
-
-        There is no limit on its time or its output, as when the user runs ssh. Raises LoginError
-        if the session cannot be opened or is interrupted; ssh has then printed the reason.
-        """
-        command = self._confirmed_command(machine, script, arguments)
-        try:
-            exit_code = _run_with_sanitized_errors(command, output, stdin)
-        except OSError as error:
-            raise HostError("run", "ssh", error) from error
-        if exit_code == SSH_ERROR_EXIT_CODE:
-            hint = advise("try:", Login.parse(machine).command_line())
-            raise LoginError("run a command on", machine, "the connection has failed", hint)
-        return exit_code
-
     def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
         """Run a program with this process's three streams; return its exit code, or ssh's 255.
 
@@ -402,10 +297,6 @@ class SshClient:
         except OSError as error:
             raise HostError("run", "ssh", error) from error
         return exit_code if exit_code >= 0 else 128 - exit_code  # as shells report a signal
-
-    def open_session(self, machine: str, script: str, *arguments: str) -> SshSession:
-        """Start a script that runs until the session is closed, or until this process ends."""
-        return SshSession(machine, self._confirmed_command(machine, script, arguments))
 
     def _confirmed_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
         """Return ssh's command line, after a test of any connection of an earlier command."""
@@ -594,19 +485,3 @@ def _parse_file_list(setting: str) -> tuple[str, ...]:
     """Parse a list of files from `ssh -G`, which does not quote paths that have spaces."""
     files = re.split(r" (?=[/~])", setting)
     return tuple(file for file in files if file not in ("", "none"))
-
-
-def _run_with_sanitized_errors(
-    command: Sequence[str], output: IO[bytes] | None, stdin: IO[bytes] | None
-) -> int:
-    """Run a program, and return its exit code. Its errors pass through our standard error.
-
-    That stream removes the escape sequences that a machine may send.
-    """
-    with subprocess.Popen(
-        command, stdin=stdin or subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
-    ) as process:
-        assert process.stderr is not None
-        while line := process.stderr.readline(pipes.CHUNK_BYTES):
-            sys.stderr.write(line.decode("utf-8", "replace"))
-    return process.returncode

@@ -9,7 +9,6 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 DEFAULT_USER = "root"
-SESSION_KEEPALIVE_S = 5  # between two empty lines to the script of a `RemoteSession`
 # A bare IPv6 address has several colons and no port; with a port, it is in brackets.
 _HOST_WITH_PORT = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
 

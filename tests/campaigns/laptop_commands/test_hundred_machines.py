@@ -19,7 +19,6 @@ import pytest
 import nodeagent
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
-from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.laptop.nodes import Laptop, Shell
 from tests.unit.laptop.test_diagnose import report_of
 
@@ -34,15 +33,14 @@ class CountingShell(Shell):
     fault: str = "none"
     commands: list[tuple[str, int, int]] = field(default_factory=list)  # login, sent, received
 
-    def call(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> RemoteResult:
-        if arguments[:1] == ("diagnose",):
-            result = report_of(self.fault)
-        else:
-            result = super().call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-        sent = len(stdin) + len(" ".join((script, *arguments)))
-        self.commands.append((machine, sent, len(result.output)))
+    def run_nodeagent(self, node, words, stdin=b""):
+        if words[0] == "diagnose":
+            return report_of(self.fault)
+        return super().run_nodeagent(node, words, stdin)
+
+    def run_call(self, machine, call, *, timeout_s):
+        result = super().run_call(machine, call, timeout_s=timeout_s)
+        self.commands.append((machine, len(str(call.arguments)), len(result.output)))
         return result
 
 

@@ -27,14 +27,15 @@ MANY_MACHINES = """
 import resource, sys
 from pathlib import Path
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.machine.ssh import client, interpreter
+from nodeagent.machine.ssh import client, remote_programs
+from nodeagent.machine.ssh.remote_node import RemoteNode
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, int(sys.argv[1])))
 ssh = client.SshClient(Path("unused"))
 ssh._ssh_command = lambda _machine, script, words: ["sh", "-c", script, "sh", *words]
 ssh._connections = {str(n): client.Connection(None) for n in range(100)}
 def ask(name):
-    return ssh.run(name, interpreter.PYTHON_SCRIPTS[0], stdin=b"print(1)", timeout_s=120)
-assert in_parallel(ask, list(ssh._connections)) == ["1\\n"] * 100
+    return RemoteNode(ssh, name, name, 120).call(remote_programs.file_size, "/dev/null")
+assert in_parallel(ask, list(ssh._connections)) == [0] * 100
 print(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 """
 

@@ -66,7 +66,9 @@ def test_the_exit_code_shows_a_fault_with_any_output(
     has_fault: bool,
 ) -> None:
     on_server = answers(has_fault=has_fault)
-    on_server[STATUS]["nodes"] = json.loads(machines.call("192.0.2.11", "", STATUS).output)["nodes"]
+    on_server[STATUS]["nodes"] = json.loads(machines.run_nodeagent("server1", [STATUS]).output)[
+        "nodes"
+    ]
     for node in on_server[STATUS]["nodes"]:
         node |= {"build": "", "engine_version": "", "availability": "", "tasks": None}
     machines.answers |= {words: printed(answer) for words, answer in on_server.items()}

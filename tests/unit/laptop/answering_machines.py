@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import pytest
 
@@ -81,13 +81,6 @@ class Machines(FakeSsh):
     def identity(self, name):
         return {"hostname": self.hostnames.get(name, name), "spec": "cluster: demo"}
 
-    def call(
-        self, machine: str, _script: str, *arguments: str, stdin: bytes = b"", timeout_s: float = 1
-    ) -> RemoteResult:
-        assert timeout_s > 0
-        name = self.log_in(machine, None)
-        return self.run_nodeagent(name, arguments, stdin)
-
     def become(self, name, command):
         """A command of nodeagent is in the tables without the program, and a file by its path."""
         command = command[2:] if command[0] == "env" else command
@@ -105,19 +98,6 @@ class Machines(FakeSsh):
         if isinstance(answer, Exception):
             raise answer
         return answer if isinstance(answer, RemoteResult) else answer()
-
-    def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO, stdin: None = None
-    ) -> int:
-        assert stdin is None
-        result = self.call(machine, script, *arguments)
-        output.write(result.output.encode())
-        return result.exit_code
-
-    def run(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        return self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s).output
 
     def interact(self, machine: str, *arguments: str, has_terminal: bool) -> int:
         assert not has_terminal

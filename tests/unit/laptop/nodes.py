@@ -17,7 +17,7 @@ from pathlib import Path, PosixPath
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, LoginError, Secret
+from nodeagent.core.errors import Exit, LoginError, Secret
 from nodeagent.laptop import remove
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.directory.directory import ClusterDirectory
@@ -94,27 +94,18 @@ class Shell(FakeSsh):
     def nodes(self) -> dict[str, Node]:
         return self.model.nodes
 
-    def run(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> str:
-        result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-        if result.exit_code != 0:
-            raise HostError("set up", machine, result.last_line)
-        return result.output
-
-    def call(
-        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
-    ) -> RemoteResult:
+    def call(self, machine, script, *_arguments, stdin=b"", timeout_s):
         assert timeout_s > 0
-        script = stdin.decode() if script.startswith("python3 -") else script
+        assert script in (installer.UPLOAD_SCRIPT, installer.INSTALL_SCRIPT)
         node = self._log_in(machine, script)
-        if (output := self._read(node, script, arguments)) is not None:
-            return RemoteResult(0, output, "")
         self.begin_change(node, script)
-        return ended(self._change(node, script, stdin))
-
-    def _read(self, _node, _script, _arguments):
-        return None
+        if script == installer.INSTALL_SCRIPT:
+            files = {Path(name).name: text for name, text in _unpack(stdin).items()}
+            node.spec = node.pushed_spec = files["node.yaml"]
+            node.secrets = files.get("secrets.json", "")
+            node.is_member = node.is_running = node.is_installed = True
+            self.nodes[node.hostname] = node
+        return SUCCESS
 
     def begin_change(self, node, name):
         """Every method that changes a machine calls this first."""
@@ -122,9 +113,6 @@ class Shell(FakeSsh):
         if self.commands_left < 0:
             raise Killed
         self.before_change(node, name)
-
-    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
-        raise AssertionError((machine, script, arguments, has_terminal))
 
     def machine_facts(self, node):
         return node.facts()
@@ -226,20 +214,6 @@ class Shell(FakeSsh):
             return {}
         status, answer = self.model.consul.answer(path, json.loads(body))
         return {"status": status, "body": json.dumps(answer)}
-
-    def _change(self, node: Node, script: str, stdin: bytes) -> int:
-        match script:
-            case installer.UPLOAD_SCRIPT:
-                pass
-            case installer.INSTALL_SCRIPT:
-                files = {Path(name).name: text for name, text in _unpack(stdin).items()}
-                node.spec = node.pushed_spec = files["node.yaml"]
-                node.secrets = files.get("secrets.json", "")
-                node.is_member = node.is_running = node.is_installed = True
-                self.nodes[node.hostname] = node
-            case _:
-                raise AssertionError(script)
-        return 0
 
     def _run_command(self, words: tuple[str, ...]) -> int:
         match words:
