@@ -195,7 +195,6 @@ def test_another_user_of_apt_is_waited_for(apt_root: Path, lock: str) -> None:
     command = [sys.executable, "-c", HOLD, str(apt_root / lock)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as holder:
-        assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
         apt = Apt(ProcessWaitingClock(holder))
         assert apt.upgrades() == upgrades

@@ -688,7 +688,6 @@ def test_a_clear_answer_of_a_pretender_is_none(network: None, authority: Authori
     tls = authority.issue(f"clear-{uuid.uuid4()}", (ONE,))
     with pretender(tls, said('{"SystemStatus": [["Role", "primary"]]}')):
         found = SwarmManager(tls).info(ONE)
-    assert found is not None
     assert found.role == "primary"
 
 

@@ -246,7 +246,6 @@ def test_consul_describes_itself(rig: Rig) -> None:
         (rig.other, rig.other_address, False),
     ):
         found = agent.self()
-        assert found is not None
         assert (found.address, found.server) == (address, is_server)
         assert found.node_name
         assert found.datacenter
@@ -308,7 +307,6 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     """It may have our service on any node, and there what Python's decoder cannot read."""
     server, worker = real_rig.agent.self(), real_rig.other.self()
     assert server is not None
-    assert worker is not None
     policy = acls.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)
@@ -343,8 +341,6 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
 
 def test_the_catalogue_has_every_node_with_its_address(rig: Rig) -> None:
     own, other = rig.agent.self(), rig.other.self()
-    assert own is not None
-    assert other is not None
     wanted = {own.node_name: rig.address, other.node_name: rig.other_address}
 
     def synced() -> bool | Waiting:
@@ -616,7 +612,6 @@ def test_a_containers_service_is_distinguished_from_the_nodes(rig: Rig) -> None:
 def test_a_worker_may_take_the_maintenance_lock_before_any_update(rig: Rig) -> None:
     """Consul allows `check-index` with read access, but `check-not-exists` only with write."""
     secret, node, keys = Secret(str(uuid.uuid4())), rig.other.self(), KvKeys(SPEC.key_prefix)
-    assert node is not None
     own = acls.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name,), "a worker", secret))
@@ -635,7 +630,6 @@ def test_a_worker_may_take_the_maintenance_lock_before_any_update(rig: Rig) -> N
 def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     secret = Secret(str(uuid.uuid4()))
     node = rig.other.self()
-    assert node is not None
     own = acls.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name, CONTAINERS.name), "few", secret))

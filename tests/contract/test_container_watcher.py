@@ -169,7 +169,6 @@ def test_on_the_machines_own_network_a_port_is_the_machines() -> None:
     content["Config"]["ExposedPorts"] = {"80/tcp": {}, "53/udp": {}}
     content["NetworkSettings"] = {"Networks": {"host": {}}, "Ports": {}}
     container = parse_container(json.dumps(content))
-    assert container is not None
     assert container.ports == (PublishedPort(53, "udp", "", 53), PublishedPort(80, "tcp", "", 80))
 
 
@@ -190,5 +189,4 @@ def test_a_task_ends_before_its_process_hears_of_it() -> None:
     }
     assert parse_container(json.dumps(content)) is None
     task = parse_container(json.dumps({**content, "HasBeenManuallyStopped": False}))
-    assert task is not None
     assert (task.service, task.slot) == ("web", "2")

@@ -144,7 +144,6 @@ def rig(request: pytest.FixtureRequest) -> Iterator[Rig]:
 
 def test_an_engine_in_no_swarm_reports_an_empty_swarm_info(rig: Rig) -> None:
     info = rig.one.info()
-    assert info is not None
     assert int(info.version.split(".")[0]) >= 20
     assert info.options["log-driver"] == "json-file"
     assert not info.options["live-restore"]
@@ -482,8 +481,6 @@ def test_a_manager_lists_every_node_and_a_worker_none(rig: Rig) -> None:
 
     wait_until(ready, CONVERGE_S, "the worker to be ready")
     own, other = node(rig, first.node_id), node(rig, second.node_id)
-    assert own is not None
-    assert other is not None
     assert (own.role, own.state, own.address) == ("manager", "ready", rig.address)
     assert (own.is_reachable, own.is_leader) == (True, True)
     assert (other.role, other.availability, other.address) == (
@@ -512,14 +509,12 @@ def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
     wait_until(is_manager(True), CONVERGE_S, "it to be a manager")
     rig.one.swarm_update_node(id_, availability="drain")
     found = node(rig, id_)
-    assert found is not None
     assert (found.role, found.availability) == ("manager", "drain")
     with pytest.raises(HostError):
         rig.one.swarm_remove_node(id_)
     rig.two.swarm_demote_self(id_)
     wait_until(is_manager(False), CONVERGE_S, "it to be a worker")
     found = node(rig, id_)
-    assert found is not None
     assert (found.role, found.availability) == ("worker", "drain")
 
 
@@ -529,7 +524,6 @@ def test_labels_are_added_and_none_is_changed(rig: Rig) -> None:
     rig.one.swarm_update_node(id_, labels={"tier": "db"})
     rig.one.swarm_update_node(id_, labels={"tier": "web", "zone": "a"})
     found = node(rig, id_)
-    assert found is not None
     assert (found.labels, found.role) == ({"tier": "db", "zone": "a"}, "worker")
 
 
@@ -762,11 +756,9 @@ def test_a_stopped_container_is_started_again(containers: ContainerRig) -> None:
     engine.run_container(container())
     containers.halt("probe")
     found = engine.container("probe")
-    assert found is not None
     assert (found.status, found.restarts) == ("exited", 0)
     engine.start_container("probe")
     found = engine.container("probe")
-    assert found is not None
     assert (found.status, found.definition) == ("running", container().definition)
 
 

@@ -540,7 +540,6 @@ def test_a_lock_of_another_process_ends_with_it(tmp_path: Path) -> None:
         text=True,
         cwd=Path(__file__).parents[2],
     ) as holder:
-        assert holder.stdout is not None
         assert holder.stdout.readline() == "True\n"
         assert LOCAL.is_locked(path)
         with LOCAL.try_lock(path) as is_ours:

@@ -76,10 +76,8 @@ def start_install(root: Path, package: str) -> subprocess.Popen[str]:
 def test_the_packages_are_installed_once_a_lock_is_free(root: Path, lock: str) -> None:
     hold, pipe = [sys.executable, "-c", HOLD, str(root / lock)], subprocess.PIPE
     with subprocess.Popen(hold, stdin=pipe, stdout=pipe, text=True) as holder:
-        assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
         with start_install(root, "tool") as script:
-            assert script.stdout is not None
             retries = (line for line in script.stdout if "trying again" in line)
             first_three = [next(retries, None) for _ in range(3)]
             holder.communicate()

@@ -116,7 +116,6 @@ def test_the_helper_is_started_again_after_it_has_ended() -> None:
     adapter = sample()
     assert adapter.count() == 1
     process = adapter._process.running
-    assert process is not None
     process.kill()
     assert adapter.count() == 1
     with pytest.raises(HostError, match="its process has ended"):
@@ -128,7 +127,6 @@ def test_the_helper_ends_when_it_has_nothing_to_do() -> None:
     adapter = OutOfProcess("collections", "Counter")  # quick to import, so it does not stay long
     adapter.total()
     process = adapter._process.running
-    assert process is not None
     wait_until(
         lambda: process.returncode == 0, 10 * helper_process_main.IDLE_S, "the process to end"
     )

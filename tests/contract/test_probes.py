@@ -60,7 +60,6 @@ def test_a_files_text_and_status_are_read(setting: Setting) -> None:
     assert probes.tail(there, 4) == "two\n"
     assert there in probes.glob(there.replace("there", "the*"))
     found = probes.stat(there)
-    assert found is not None
     assert (found.size_bytes, found.is_directory, found.link) == (8, False, "")
 
 
@@ -175,7 +174,6 @@ def test_a_link_says_where_it_leads(tmp_path: Path) -> None:
     (tmp_path / "target").write_text("")
     os.symlink(tmp_path / "target", tmp_path / "link")
     found = LocalProbes().stat(str(tmp_path / "link"))
-    assert found is not None
     assert found.link == str(tmp_path / "target")
 
 

@@ -139,7 +139,6 @@ def test_a_notice_holds_while_the_service_fails(
 ) -> None:
     pages[PREEMPTED] = "TRUE"
     notice = notices.poll()
-    assert notice is not None
     assert notice.reason == "it is preempted"
     pages.clear()
     assert notices.poll() == notice

@@ -154,7 +154,6 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
     at_risk = create_all()
     before = {task["ID"] for task in api(manager, "/tasks") if task["DesiredState"] == "running"}
     for each in at_risk:
-        assert each.pinning is not None
         manager.sh(" && ".join(each.pinning.commands))
     assert not disruption.find_local_data(
         SwarmListing(services(manager), tasks(manager), nodes(manager)), {}

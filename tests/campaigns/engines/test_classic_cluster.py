@@ -53,7 +53,6 @@ def test_all_nodes_are_healthy_to_every_manager(five: list[Machine]) -> None:
     roles = []
     for machine in servers(five):
         said = info(machine)
-        assert said is not None
         assert (said["Nodes"], said["healthy"]) == ("5", "5")
         roles.append(said["Role"])
     assert sorted(roles) == ["primary", "replica", "replica"]

@@ -538,7 +538,6 @@ CHANGING = Row(name="changing", file=OLD_FILE, outcome=Done())
 
 def assert_whole(machine: Machine, made: object) -> None:
     text = file_of(machine)
-    assert text is not None
     assert json.loads(text) in (OLD_FILE, {**OLD_FILE, **STOCK}), made
     assert machine.sh("docker info -f '{{.ServerVersion}}'"), made
 

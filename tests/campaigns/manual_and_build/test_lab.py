@@ -407,7 +407,6 @@ def left_behind(state_dir: Path) -> list[str]:
 
 def test_ctrl_c_ends_the_demo_and_leaves_nothing(state_dir: Path) -> None:
     demo = start(state_dir)
-    assert demo.stdout is not None
     for line in demo.stdout:
         if "power on" in line:
             break

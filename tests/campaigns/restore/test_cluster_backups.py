@@ -153,7 +153,6 @@ def test_a_backup_taken_in_a_flood_of_services_is_whole_and_restored(site: Site)
     restored = server.sh("docker service ls --format '{{.Name}}' -f name=flood", timeout_s=120)
     # A follower's log, which is restored, can be ahead of what its API has listed.
     store = opened(backup).store
-    assert store is not None
     in_log = {name.decode() for name in re.findall(rb"flood\d+", store.dump())}
     assert names <= in_log
     assert set(restored.split()) == in_log

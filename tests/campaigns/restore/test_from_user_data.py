@@ -180,7 +180,6 @@ def as_if_older(path: Path, days: int) -> None:
     tools = LocalBackupTools()
     key = contents.encryption_key(cluster.server_secrets(), LocalPki())
     backup = contents.read(tools, path, key)
-    assert backup.store is not None
     object_key = (5, backup.store.swarm_id.encode())
     fields = list(protobuf.fields(backup.store.objects[object_key]))
     for position, (number, value) in enumerate(fields):

@@ -44,8 +44,6 @@ class Crowd:
         )
 
     def ask(self, **command: Any) -> Any:
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
         _send(self._process.stdin, command)
         answer = json.loads(self._process.stdout.readline())
         if answer["failed"]:

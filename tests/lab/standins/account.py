@@ -117,7 +117,6 @@ class Account:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        assert self._server is not None
         self._server.shutdown()
         self._server.server_close()
         for droplet_id in list(self.machines):

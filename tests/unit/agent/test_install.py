@@ -591,7 +591,6 @@ class Compiled(Disk):
 
 def install_release(node: Node, tmp_path: Path, *, start: bool = True) -> tuple[Path, ...]:
     """Return what this has compiled before it has ended."""
-    assert isinstance(node.files, Compiled)
     node.files.directories_compiled = ()
     (tmp_path / "node.yaml").write_text(SPEC)
     install.install(node.host, tmp_path / "node.yaml", start=start, program=RELEASE)

@@ -222,9 +222,7 @@ def test_a_change_that_hangs_is_not_fed(rig: Build) -> None:
             return "hang"
 
         def apply(self, host: Host) -> None:
-            assert isinstance(host.systemd, TimedSystemd)
             fed = len(host.systemd.fed())
-            assert isinstance(host.clock, RecordingClock)
             host.clock.t += 10 * WATCHDOG_S
             assert len(host.systemd.fed()) == fed
             raise HostError("hang", "for", "ever")

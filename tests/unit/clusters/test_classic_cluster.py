@@ -70,7 +70,6 @@ def test_the_engines_end_with_the_options_and_the_port_of_a_classic_swarm() -> N
             "cluster-advertise": f"{machine.address}:2376",
         }
         port = machine.systemd.port
-        assert port is not None
         assert port.address == f"{machine.address}:2376"
         assert not port.is_plain
 

@@ -126,7 +126,6 @@ def test_an_engine_is_restarted_only_once_its_service_is_pinned(node: str) -> No
     machine.spec = make_spec(machine.spec.role, engine="{log: {max_size: 20m}}")
     run_until_idle(world)
     waiting = cycle(machine).worst_result
-    assert waiting is not None
     assert (waiting.name, waiting.code) == ("restart", "local-data")
     assert machine.systemd.restarts == restarts
     assert not any(entry.session for entry in world.kv.values()), "others can have the lock"

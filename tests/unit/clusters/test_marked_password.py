@@ -362,7 +362,6 @@ def test_a_worker_gets_a_password_of_the_spec_only_if_it_needs_it() -> None:
     assert MARK not in laptop["birch"].spec + laptop["birch"].pushed_spec
     for role, has_it in (("server", True), ("worker", False)):
         user_data = laptop.directory.files.read(Path(f"demo/{role}.yaml"))
-        assert user_data is not None
         assert (MARK in user_data) == has_it
 
 

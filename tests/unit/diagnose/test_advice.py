@@ -265,7 +265,6 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
     def advice(*only: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         results = diagnose.diagnose(facts, only=only).results
         [finding] = [each.finding for each in results if each.check.id == "eng.iptables"]
-        assert finding is not None
         return tuple(map(str, finding.fix)), tuple(map(str, finding.look))
 
     assert advice("eng.iptables") == ((), ("nodeagent diagnose --only 'eng.cfg.*'",))
@@ -277,7 +276,6 @@ def test_containers_are_started_only_after_a_fix_that_stops_the_engine(fix: Fix)
     facts = facts_of(Case("", "", "", {"engine.unrestarted": ["db"]}))
     result = Result(Check("a.b", "host", "", lambda _: ()), "fail", Finding(cause="", fix=(fix,)))
     [safe] = advice.protect_running_engine(Verdict((result,)), Verdict(()), facts).results
-    assert safe.finding is not None
     added = [each.command for each in safe.finding.fix[1:]]
     assert added == (["docker start db"] if fix.stops_engine else [])
 

@@ -40,7 +40,6 @@ def test_a_new_address_comes_before_the_split_that_it_causes() -> None:
     assert "--rejoin" not in str(finding_of(outside_raft, "consul.split"))
     verdict = verdict_of({**outside_raft, "swarm.files": with_(address="10.9.9.9")})
     [cause] = [each for each in verdict.results if each.is_open]
-    assert cause.finding is not None
     assert [str(fix) for fix in cause.finding.fix] == ["nodeagent recover demo  # on your computer"]
 
 

@@ -136,7 +136,6 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
     assert found, diagnose_report.headline(verdict)
     assert any(case.cause_text in each.finding.cause for each in found if each.finding), found
     if found[0].status not in ("info", "converging"):
-        assert verdict.root_cause is not None
         assert verdict.root_cause.check.id == case.check, diagnose_report.headline(verdict)
 
 
@@ -146,7 +145,6 @@ def test_a_fault_of_the_data_comes_before_any_other_failure(check: str) -> None:
     hosts = [each for each in ALL if each.check.startswith("host.") and each.role == "server"]
     other = next(each for each in hosts if judged(each)[1].outcome == "fail")
     first = diagnose.diagnose(facts_of(replace(other, changes=other.changes | stray.changes)))
-    assert first.root_cause is not None
     assert first.root_cause.check.id == check
 
 
@@ -237,7 +235,6 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
 )
 def test_only_a_missing_spec_is_to_be_installed(spec: dict[str, Any], advice: str) -> None:
     [result] = diagnose.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
-    assert result.finding is not None
     assert str((result.finding.fix or result.finding.evidence)[0]).startswith(advice)
 
 
@@ -365,7 +362,6 @@ def test_what_is_skipped_or_explained_stays_in_the_report() -> None:
         ("explained", "a.down"),
         ("fail", ""),
     ]
-    assert verdict.root_cause is not None
     assert verdict.root_cause.check is down
 
 
@@ -390,7 +386,6 @@ def test_a_long_cause_is_cut_and_its_end_is_in_the_evidence_once() -> None:
     for evidence in ((), (f"its log: {cause}",)):
         check = Check("a.long", "host", "", yields(Finding(cause=cause, evidence=evidence)))
         [result] = verdict_of(check).results
-        assert result.finding is not None
         assert len(result.finding.cause) <= 200
         assert result.finding.evidence == (evidence or (cause,))
 
@@ -410,7 +405,6 @@ def test_a_crash_is_a_finding_and_hides_nothing() -> None:
     wrong = Check("b.wrong", "unit", "", yields(Finding(cause="wrong")))
     verdict = verdict_of(broken, wrong)
     assert [each.status for each in verdict.results] == ["crash", "fail"]
-    assert verdict.root_cause is not None
     assert verdict.root_cause.check is wrong
     assert verdict_of(broken).outcome == "fail"
 
@@ -507,8 +501,6 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
 
     changes = {"units": failed, "units.logs": {paths.ENGINE_UNIT: [line]}}
     first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
-    assert first is not None
-    assert first.finding is not None
     assert first.check.id == "unit.docker"
     assert drop_in not in first.finding.cause
     assert not any(fix.command.startswith("mv ") for fix in first.finding.fix)
@@ -523,8 +515,6 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
     entries = [{**log["entries"][0], "text": keyring, "at": log["last"] - 40}, *log["entries"]]
     changes = {**consul, "consul.log": {**log, "entries": entries}}
     first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
-    assert first is not None
-    assert first.finding is not None
     assert "PEM" in first.finding.cause, first.finding
 
 
@@ -532,8 +522,6 @@ def test_only_a_node_that_gossip_does_not_know_is_to_be_removed() -> None:
     def fix(**values: str) -> tuple[str, ...]:
         facts = facts_of(Case("", "", "", swarm_node(state="down", **values)))
         cause = diagnose.diagnose(facts, only=["swarm.nodes"]).root_cause
-        assert cause is not None
-        assert cause.finding is not None
         return tuple(fix.command for fix in cause.finding.fix)
 
     assert fix() == ()

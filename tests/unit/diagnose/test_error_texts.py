@@ -40,7 +40,6 @@ def test_every_table_recognises_the_error(
     of_task = next(each for each in failed_task.NODE_LIMITS if re.search(each.pattern, text))
     assert of_task.kind == task_kind
     in_log = trouble_in_log([text])
-    assert in_log is not None
     assert in_log.kind == log_kind
     assert start._FAULT_OF_NODE.search(text)
     limits = [error.kind for error in counters._parse_errors(text, "", "")]

@@ -312,7 +312,6 @@ def test_every_module_says_what_it_is() -> None:
     silent = []
     for file, text in SOURCES.items():
         module = nodes_of(text)[0]
-        assert isinstance(module, ast.Module)
         if not ast.get_docstring(module):
             silent.append(file)
     assert silent == []

@@ -96,7 +96,6 @@ def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
     found = set()
     for file, text in sources.items():
         module = nodes_of(text)[0]
-        assert isinstance(module, ast.Module)
         for statement in () if file.startswith(("machine/", REMOTE_FILE)) else module.body:
             name = getattr(statement, "name", "")
             is_judged = file.startswith("agent/converge/") and name in JUDGED_CHANGES

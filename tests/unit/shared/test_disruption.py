@@ -109,7 +109,6 @@ def test_a_service_counts_if_another_node_could_take_its_task(
 
 def test_the_advice_keeps_each_replica_on_its_node() -> None:
     pinning = find(VOLUME, on="12")[0].pinning
-    assert pinning is not None
     assert pinning.stack_line == (
         "placement: {constraints: [node.labels.db.data==true], max_replicas_per_node: 1}"
     )
@@ -118,7 +117,6 @@ def test_the_advice_keeps_each_replica_on_its_node() -> None:
 
 def test_the_advice_names_a_rebuilt_node_by_its_id() -> None:
     pinning = find(VOLUME, on="12")[0].pinning
-    assert pinning is not None
     assert [command.split()[-1] for command in pinning.commands[:2]] == ["1", "b"]
 
 
@@ -165,5 +163,4 @@ def test_a_rebuilt_managers_old_entry_still_votes() -> None:
     ]
     view = ClusterView(managers=shared_disruption.reachable_managers(nodes))
     objection = shared_disruption.objection(view, "b", "restart-engine")
-    assert objection is not None
     assert "b (old) does not answer" in objection.message

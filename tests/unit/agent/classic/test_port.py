@@ -154,7 +154,6 @@ def test_a_servers_first_boot_opens_the_engines_port_with_tls() -> None:
     assert cycle(machine) == "done"
     assert machine.systemd.restarts == 1
     shown = machine.systemd.port
-    assert shown is not None
     assert (shown.address, shown.is_plain) == ("10.10.0.11:2376", False)
 
 
@@ -179,7 +178,6 @@ def test_a_workers_first_boot_opens_the_engines_port_with_tls() -> None:
 def test_the_engine_is_given_the_files_for_its_port() -> None:
     machine = converged()
     shown = machine.systemd.port
-    assert shown is not None
     texts = machine.files.texts
     assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
     assert Secret(shown.token) == port.read_engine_token(machine.host)
@@ -464,7 +462,6 @@ def test_a_change_of_what_the_engine_reads_restarts_it_once() -> None:
             cycle(machine)
         assert machine.systemd.restarts - before == is_restarted
         shown = machine.systemd.port
-        assert shown is not None
         assert shown.certificate == machine.files.texts[paths.ENGINE_CERTIFICATE]
         assert Secret(shown.token) == port.read_engine_token(machine.host)
 
@@ -474,7 +471,6 @@ def test_a_new_address_is_where_the_port_is_after_the_restart() -> None:
     moved(machine)
     for _ in range(3):
         cycle(machine)
-    assert machine.systemd.port is not None
     assert machine.systemd.port.address == "10.10.0.99:2376"
 
 
@@ -576,7 +572,6 @@ def test_the_port_is_opened_though_killed_after_any_change(start: str, rude: str
             assert shown is None
             assert not [path for path in texts if "engine-port" in str(path)]
         else:
-            assert shown is not None
             assert not shown.is_plain
             assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
             assert shown.authorities == texts[paths.ENGINE_AUTHORITIES]

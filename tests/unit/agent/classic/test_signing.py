@@ -117,7 +117,6 @@ def asked(world: World, node: str = "worker21") -> EngineRequest:
 def shown(machine: Machine) -> tuple[str, str, str]:
     """Certificate with key, CAs, and token of a running Engine's port."""
     open_port = machine.systemd.port
-    assert open_port is not None
     assert not open_port.is_plain
     assert open_port.address == f"{machine.address}:2376"
     return open_port.certificate, open_port.authorities, open_port.token

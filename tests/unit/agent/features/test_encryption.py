@@ -93,7 +93,6 @@ def test_a_worker_can_neither_turn_it_off_nor_take_the_key_or_address_of_another
     )
     for lie in (with_its_key, with_its_address, with_more_lines):
         record = settled(lie).record
-        assert record is not None
         assert record.peers.keys() == {"server1", "worker2"}
 
 

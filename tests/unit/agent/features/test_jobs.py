@@ -168,7 +168,6 @@ def test_what_has_ended_is_retired_with_its_result_and_log(
     manager = Manager().add(keys, state)
     assert manager.run_step().message == jobs.SUMMARY
     assert manager.changes == changes
-    assert manager.result is not None
     assert (manager.result.error, manager.result.logs[0].text) == (error, LOG)
 
     manager.calls.clear()
@@ -194,7 +193,6 @@ def test_what_dockers_client_has_created_is_left_alone(keys: JsonObject) -> None
 def test_a_job_that_has_long_been_waiting_for_a_node_is_retired_as_failed() -> None:
     manager = Manager().add(OURS, "pending", age_s=jobs.MAX_UNSCHEDULED_S)
     manager.run_step()
-    assert manager.result is not None
     assert manager.result.error == "it was not started"
 
 
@@ -272,7 +270,6 @@ def test_a_job_is_retired_before_its_node_is_removed(state: str, error: str) -> 
     manager.lock("shop")
     RemoveSwarmNode("dead", "worker2").apply(manager.host)
     assert manager.changes == ["update", "remove node"]
-    assert manager.result is not None
     assert manager.result.error == error
 
 
@@ -292,7 +289,6 @@ def test_removing_a_node_interrupts_no_job_on_other_nodes() -> None:
 def test_a_restored_swarm_starts_no_job(keys: JsonObject, state: str) -> None:
     manager = Manager().add(keys, state)
     RetireAllJobs().apply(manager.host)
-    assert manager.result is not None
     assert manager.result.error == "it had not finished when the backup was taken"
 
 

@@ -45,7 +45,6 @@ def test_new_machines_get_all_they_need_from_the_servers() -> None:
     machine = a_server()
     cluster = user_data.running_cluster(machine.host)
     assert cluster.agent == Agent(sha256=DIGEST)
-    assert cluster.consul.sha256 is not None
     archive = machine.files.read(paths.IMAGES / cluster.consul.sha256)
     assert archive == f"{IMAGE} as a file"
     assert cluster.join == ("10.10.0.11",), "its own address, as long as it sees no other server"

@@ -231,7 +231,6 @@ def test_a_status_is_valid_only_while_its_writer_runs(may_read_lock: bool, is_th
     if is_there:
         files.texts[Path("/proc/4711")] = ""
     status = read_status(files)
-    assert status is not None
     assert status["is_running"] == is_there
 
 

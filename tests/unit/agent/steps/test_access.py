@@ -574,7 +574,6 @@ def test_a_worker_waits_until_its_token_is_in_use() -> None:
 def test_a_worker_reports_which_secrets_it_uses() -> None:
     machine = cluster().machines["worker21"]
     state = access.observe(machine.spec, machine.host)
-    assert state.loaded is not None
     kept = replace(worker_secrets(), serial=3)
     state = replace(state, loaded=replace(state.loaded, secrets=kept))
     assert plan_lines(access.diff(machine.spec, state)) == [REPORT]
@@ -601,7 +600,6 @@ def test_requests_for_tokens_are_read_by_servers_alone() -> None:
     own = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN]).tokens[GENERATION]
     assert own.reveal() not in asked
     request_ = TokenRequest.parse(asked)
-    assert request_ is not None
     assert PKI.unseal(server_secrets().cluster_key, request_.sealed) == own
     assert PKI.unseal(OTHER.cluster_key, request_.sealed) is None
 

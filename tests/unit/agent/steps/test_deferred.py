@@ -62,7 +62,6 @@ def test_a_step_that_waits_for_packages_is_undone_or_says_why_not(
         machine.files.held.add(PENDING)
     inner = Step("engine", (), observe, lambda *_: done(""), undo=lambda _, state: done(state))
     step = after_packages(inner)
-    assert step.undo is not None
     line, *_fix = plan_lines(step.undo(machine.spec, step.observe(machine.spec, machine.host)))
     assert line.startswith(plan)
 

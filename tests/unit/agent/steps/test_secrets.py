@@ -113,7 +113,6 @@ def test_a_workers_first_boot_writes_its_secret_files() -> None:
 def derived(machine: Machine) -> DerivedKeys:
     """What derives from the secrets of this machine."""
     loaded = secrets.observe(machine.spec, machine.host).loaded
-    assert loaded is not None
     return loaded.keys
 
 
@@ -126,7 +125,6 @@ def own_tokens(machine: Machine, in_use: str = "") -> NodeTokens:
 def test_a_server_shows_the_servers_token_and_a_new_worker_the_user_datas() -> None:
     server, worker = converged(), converged("worker")
     keys = derived(server)
-    assert keys.server_token is not None
     own = NodeTokens.parse(server.files.texts[paths.NODE_TOKEN])
     assert file(server, paths.CONSUL_TOKENS) == {
         "recovery": own.recovery.reveal(),

@@ -70,7 +70,6 @@ class Node:
 
     def first(self, faults: dict[str, Any], role: str = "server") -> Finding:
         result = self.diagnose(faults, role).root_cause
-        assert result is not None
         assert result.finding is not None
         return result.finding
 

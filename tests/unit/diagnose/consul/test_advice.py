@@ -16,7 +16,6 @@ def advice(check: str, changes: dict[str, Any]) -> str:
     """All commands that one check prints."""
     verdict = diagnose.diagnose(facts_of(Case("", check, "", changes)), only=[check])
     [found] = [result.finding for result in verdict.results if result.check.id == check]
-    assert found is not None
     return "\n".join(map(str, (*found.fix, *found.look)))
 
 

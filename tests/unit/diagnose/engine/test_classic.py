@@ -32,8 +32,6 @@ def verdict_of(machine: Machine, **changes: Any) -> Verdict:
 
 def assert_named(verdict: Verdict, check: str, text: str) -> None:
     first = verdict.root_cause
-    assert first is not None
-    assert first.finding is not None
     assert first.check.id == check, first
     assert text in " ".join((first.finding.cause, *first.finding.evidence))
 

@@ -80,7 +80,6 @@ def test_a_syntax_error_in_daemon_json_has_its_kind_line_and_column(
     text: str, kind: str, line: int, column: int
 ) -> None:
     problem = parse_daemon_json(text)["problem"]
-    assert problem is not None
     assert (problem["kind"], problem["line"], problem["column"]) == (kind, line, column)
 
 

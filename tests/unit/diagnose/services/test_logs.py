@@ -39,5 +39,4 @@ def test_only_a_failed_connections_peer_is_taken_from_a_log_line(
 )
 def test_trouble_persists_if_it_lasts_and_goes_on(times: tuple[int, ...], persists: bool) -> None:
     repeated = logs.repeated_trouble([Line(at, "WRONGPASS invalid") for at in times], 100)
-    assert repeated is not None
     assert repeated[1] == persists

@@ -28,5 +28,4 @@ def test_a_name_resolves_only_in_a_shared_network(host: str, outcome: str, peer:
     web = service("web", front=[])
     others = [service("blog_db", blog=["db"]), service("shop_db", front=["db"], back=["store"])]
     lookup = PeerResolver(services=[web, *others], network_ids={"front"}, own=web).look_up(host)
-    assert lookup.peer is not None
     assert (lookup.outcome, lookup.peer.name) == (outcome, peer)

@@ -93,8 +93,6 @@ def test_diagnose_does_not_advise_itself(node: str, *, is_advised: bool) -> None
     explanation = changes["meant.services"]["failures"][0]["failure"]["explanation"]
     explanation["look"] = [f"nodeagent diagnose  # on {node}"]
     cause = diagnose_checks.diagnose(facts_with(changes)).root_cause
-    assert cause is not None
-    assert cause.finding is not None
     assert bool(cause.finding.look) == is_advised
 
 

@@ -81,7 +81,6 @@ def test_a_steps_message_is_the_finding_whatever_its_wording(
 def test_a_step_says_what_its_advice_does(more: dict, fix: Fixes, look: tuple[str, ...]) -> None:
     step = {"name": "consul", "state": "blocked", "sentence": "fails", "fix": "advice", **OTHER}
     [result] = judge([CHECK], Facts({"steps": [step | more]}, {})).results
-    assert result.finding is not None
     assert (result.finding.fix, result.finding.look) == (fix, look)
 
 
@@ -93,8 +92,6 @@ def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
         "agent": with_(is_paused=True),
     }
     first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).root_cause
-    assert first is not None
-    assert first.finding is not None
     return first.check.id, " ".join((first.finding.cause, *first.finding.evidence))
 
 

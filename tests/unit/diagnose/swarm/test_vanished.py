@@ -35,8 +35,6 @@ def test_the_fix_restores_no_service_that_still_runs(monkeypatch):
     """A restore of the stack `blog` would replace the volume of its running database."""
     found = read(monkeypatch, (json.dumps({"by_backup": {"demo-1.backup": STACKS}}), ""))
     cause = verdict_of({"swarm.vanished": found}).root_cause
-    assert cause is not None
-    assert cause.finding is not None
     assert cause.finding.evidence[0] == "they are in the backup demo-1.backup"
     assert [fix.command.removeprefix("nodeagent restore ") for fix in cause.finding.fix] == [
         "service/blog_web",

@@ -47,7 +47,5 @@ def test_a_damaged_image_is_a_failure_once_the_engine_could_not_mount_it(
 ) -> None:
     changes = damage() | {"engine.log": lambda log: {**log, "lines": [line]}}
     cause = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["use.images"]).root_cause
-    assert cause is not None
-    assert cause.finding is not None
     assert cause.status == status
     assert (line in cause.finding.evidence) == (status == "fail")

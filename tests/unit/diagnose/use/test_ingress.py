@@ -49,8 +49,6 @@ def node(*listeners, version="29.8.0"):
 def test_closed_ports_are_the_cause(listeners, ending):
     changes = {"engine.ingress": read("engine.ingress", node(*listeners))}
     cause = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
-    assert cause is not None
-    assert cause.finding is not None
     assert cause.finding.cause.endswith(ending)
     assert cause.finding.fix[0].command == "docker service update --force web"
 

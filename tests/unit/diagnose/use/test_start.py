@@ -38,7 +38,6 @@ def test_the_program_that_the_engine_names_is_examined(mode: int, state: str) ->
     probes.commands["dpkg-query",] = f"containerd: {SHIM}\n"
     probes.stats = {SHIM: Stat(mode, 0, 1, 0)} if mode else {}
     program = CONTAINER_START.read(Context(probes))["program"]
-    assert program is not None
     assert (program["path"], program["state"], program["package"]) == (SHIM, state, "containerd")
 
 

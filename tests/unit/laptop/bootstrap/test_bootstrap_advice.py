@@ -469,6 +469,5 @@ def test_a_restored_cluster_keeps_its_consul_where_the_owners_file_names_no_imag
     lab.may_be_open = True
     lab.write("consul: {certificate_lifetime: 30d}")
     lab.run()
-    assert lab.source is not None
     saved = yaml.safe_load(lab.source.backup.spec)
     assert spec_of(lab.shell.remotes[SERVER])["consul"]["image"] == saved["consul"]["image"]

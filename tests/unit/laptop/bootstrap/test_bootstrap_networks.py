@@ -199,7 +199,6 @@ def test_a_restore_onto_public_addresses_keeps_the_ports_and_encrypts(
 ) -> None:
     lab = three("eth0 192.0.2.1/24")
     a_backup(lab)
-    assert lab.source is not None
     backup = replace(lab.source.backup, spec=f"{lab.source.backup.spec}\n{saved}\n")
     lab.source = replace(lab.source, backup=backup)
     lab.write(written)

@@ -75,7 +75,6 @@ def _consul(machine: Machine) -> dict[str, Any]:
 
 def _swarm(machine: Machine) -> dict[str, Any]:
     info = machine.engine.info()
-    assert info is not None
     swarm, files = info.swarm, machine.files
     view = {"state": swarm.state, "error": swarm.error, "is_manager": swarm.is_manager}
     membership: dict[str, Any] = {"is_member": files.exists(SWARM_STATE)}

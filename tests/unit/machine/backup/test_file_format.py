@@ -105,7 +105,6 @@ def test_each_format_has_a_file_that_stays() -> None:
     names = [f"format-{number}.backup" for number in range(1, file_format.FORMAT + 1)]
     assert sorted(path.name for path in SAMPLE_BACKUPS.glob("*.backup")) == names
     for backup in map(sample_backup, names):
-        assert backup.store is not None
         [secret] = backup.objects_by_name("secret").values()
         assert backup.store.data("secret", secret["ID"]) == b"hush\n"
         assert list(backup_list.describe_backup(backup))[2:] == [

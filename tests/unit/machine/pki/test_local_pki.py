@@ -66,7 +66,6 @@ def test_a_cluster_finds_its_keys_again_with_every_later_version() -> None:
     """If this value changed, so would the keys of every existing cluster."""
     kept = cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {})
     keys = cluster_secrets.derive_keys(kept, PKI)
-    assert keys.server_token is not None
     assert {
         "gossip": keys.gossip[0].reveal(),
         "enrolment": keys.enrolment.reveal(),

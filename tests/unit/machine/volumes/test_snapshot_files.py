@@ -34,7 +34,6 @@ def download(directory, path, dump, exit_code=0):
 
     def send(output):
         part = find_part(Restic("/away", Secret(""), run_process=run), "id", path)
-        assert part is not None
         DownloadHeader({"copy": part.size}).write(output)
         send_archive({"copy": part}, output)
         return 0

@@ -25,7 +25,6 @@ def volume(name: str, **options: Any) -> dict[str, Any]:
 
 def backup_with(network: str = OVERLAY, mount: dict[str, Any] | None = None) -> Backup:
     sample = sample_backup()
-    assert sample.store is not None
     macvlan = protobuf.message((1, b"lan"), (4, protobuf.message((1, b"macvlan"))))
     sample.store.objects[NETWORK, b"lan"] = macvlan
     template = {"Networks": [{"Target": network}], "ContainerSpec": {"Mounts": [mount or {}]}}

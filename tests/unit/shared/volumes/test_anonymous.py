@@ -69,7 +69,6 @@ def view(listed, reporting=("alder",), target="/data"):
 def test_only_force_replaces_such_a_task(disruption):
     found = view(service("shop_db"))
     refusal = objection(found, "alder", disruption)
-    assert refusal is not None
     assert "deploy the stack shop again with `nodeagent deploy`" in refusal.fix
     assert objection(found, "alder", disruption, is_forced=True) is None
     assert objection(found, "birch", disruption) is None
@@ -87,7 +86,6 @@ def test_a_report_is_judged_again_on_the_server():
 def test_commands_that_stop_a_service_keep_the_data_of_all_its_tasks():
     found = view(service("db", on=["alder", "birch"], labels=NO_STACK), ["alder", "birch"])
     whole = objection(found, "alder", "drain")
-    assert whole is not None
     before_stop = whole.fix.partition("--replicas=0")[0]
     assert ("# on alder" in before_stop, "# on birch" in before_stop) == (True, True)
     assert "--replicas=0" not in replace(whole, elsewhere=()).fix
@@ -96,7 +94,6 @@ def test_commands_that_stop_a_service_keep_the_data_of_all_its_tasks():
 def test_no_command_is_printed_for_a_path_that_workers_cannot_be_told():
     found = view(service("db", labels=NO_STACK), target="/my data/$(x)")
     refusal = objection(found, "alder", "drain")
-    assert refusal is not None
     assert "docker cp" in refusal.fix
     assert "$(x)" not in str(refusal.describe(""))
 
@@ -203,6 +200,5 @@ def test_the_data_of_a_stopped_task_counts_until_it_is_gone(case, is_data):
 )
 def test_the_advice_for_a_stopped_task_fits_its_service(case, has_deploy, has_copy, has_update):
     refusal = objection(stopped_view(**case), "alder", "drain")
-    assert refusal is not None
     found = [words in refusal.fix for words in ("nodeagent deploy", "cp -aT", "--mount-add")]
     assert found == [has_deploy, has_copy, has_update]

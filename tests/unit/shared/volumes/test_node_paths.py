@@ -61,7 +61,6 @@ def test_each_directory_has_one_name(source, directory):
 def with_aliases(locations, node, aliases):
     key = KEYS.local_volumes(node)
     report = parse(LocalVolumes, locations.entries[key].value)
-    assert report is not None
     entry = Entry(dump(replace(report, aliases=aliases)), 1)
     return replace(locations, entries={**locations.entries, key: entry})
 

@@ -37,7 +37,6 @@ def test_new_tasks_get_the_time_that_the_deadline_leaves(left_s: float, within_s
     worker.notice = TerminationNotice("it goes", worker.machine.clock.now() + left_s + 0.5)
     worker.start_agent().poll_provider()
     request = worker.drainer.current_request()
-    assert request is not None
     assert (request.reason, request.timeout_s, request.is_forced) == ("notice", within_s, True)
 
 

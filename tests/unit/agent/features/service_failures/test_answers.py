@@ -58,7 +58,6 @@ def test_a_workers_finding_is_the_answer_and_only_a_known_fix_is_passed_on(
     verdict = ask(monkeypatch, {"service": "web", "fix": [UPDATE.format(words)]})
     assert verdict.headline == "BROKEN use.limits: /dev/shm is full"
     finding = verdict.verdict.results[0].finding
-    assert finding is not None
     assert bool(finding.fix) == is_passed_on
 
 
@@ -67,7 +66,6 @@ def test_a_clients_finding_is_shown_for_its_peer_but_without_a_fix(monkeypatch):
         monkeypatch, {"service": "db", "peer": "web", "fix": [UPDATE.format("--force db")]}
     )
     finding = verdict.verdict.results[0].finding
-    assert finding is not None
     assert (verdict.outcome, finding.fix) == ("fail", ())
 
 

@@ -153,7 +153,6 @@ def test_with_another_token_the_registrar_registers_anew(worker: Machine) -> Non
     assert worker.consul.containers[ID] is before
     shown = json.loads(worker.files.texts[paths.CONSUL_TOKENS])
     token = next(token for token in worker.world.tokens.values() if token.secret)
-    assert token.secret is not None
     shown["token"] = token.secret.reveal()
     worker.files.write(paths.CONSUL_TOKENS, json.dumps(shown), 0o600)
     worker.world.tokens[token.accessor] = replace(token, policies=(acls.MANAGEMENT_POLICY,))

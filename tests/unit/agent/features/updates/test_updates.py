@@ -456,7 +456,6 @@ def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
     make_due(world, ENGINE)
     server = world.machines["server11"]
     state = coordinator.observe_rolling_update(server.spec, server.host)
-    assert state is not None
     only_servers = {node: report for node, report in state.reports.items() if "server" in node}
     state = replace(state, reports=only_servers)
     assert coordinator.awaited_before_next_slot(server.spec, state) == ""
@@ -815,7 +814,6 @@ def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
     make_due(world, ENGINE)
     server = world.machines["server11"]
     state = coordinator.observe_rolling_update(server.spec, server.host)
-    assert state is not None
     boasting = replace(state.reports["worker21"], finished_slot=2**63 - 1)
     state = replace(state, reports={**state.reports, "worker21": boasting})
     [begin] = coordinator.plan_rolling_update(server.spec, state)
@@ -833,7 +831,6 @@ def test_other_programs_are_kept_from_restarting_an_engine(hours: str) -> None:
     cycle(worker)
     for path, text in EXCLUSION_FILES.values():
         assert worker.files.read(path) == text
-    assert STEP.undo is not None
     reset = STEP.undo(worker.spec, STEP.observe(worker.spec, worker.host))
     assert reset.changes == tuple(RemoveFile(path) for path, _ in EXCLUSION_FILES.values())
     worker.spec = make_spec("worker")
@@ -874,7 +871,6 @@ def test_records_keep_the_keys_that_other_releases_read() -> None:
         '[{"turn": 7, "began": 1.5, "made": ["m"], "ended": 2.5, "error": "e"}]}\n'
     )
     parsed_report = UpdateReport.parse(report)
-    assert parsed_report is not None
     assert parsed_report.dump() == report
     assert UpdateSlot.parse(slot_text).dump() == slot_text
     assert UpdateJobState.parse(job).dump() == job

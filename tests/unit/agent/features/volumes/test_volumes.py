@@ -53,7 +53,6 @@ def test_a_machine_with_the_name_of_another_never_uses_its_repository() -> None:
 def test_a_node_that_a_full_disk_blocks_still_learns_of_a_move() -> None:
     worker = with_repository(ready_cluster(), "/mnt/away").machines["worker21"]
     stored = schedule.read_grant(worker.files)
-    assert stored is not None
     grant = replace(stored, saves=(GrantedSave("1", ("tables",), "wait"),))
     key = KvKeys(worker.spec.key_prefix).volume_grant("worker21")
     worker.host.consul.transact(Op("set", key, json_records.dump(grant)))

@@ -168,7 +168,6 @@ def created_from(entry, *states, is_deployed=True):
 def test_what_runs_once_comes_back_retired(entry, states, error):
     created = created_from(entry, *states)
     result = JobResult.of(created)
-    assert result is not None
     assert (result.error, holds.is_held(created)) == (error, False)
 
 

@@ -55,7 +55,6 @@ def test_a_damaged_record_of_the_archive_is_written_again() -> None:
     spec = replace(machine.spec, consul=replace(machine.spec.consul, sha256=digest))
     machine.files.write(paths.CONSUL_ARCHIVE, "{", 0o600)
     plan = consul_binary.install_image_or_binary(spec, consul.observe(spec, machine.host))
-    assert plan is not None
     [write] = plan.changes
     write.apply(machine.host)
     assert machine.files.read(paths.CONSUL_ARCHIVE) == record

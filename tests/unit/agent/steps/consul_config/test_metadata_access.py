@@ -64,7 +64,6 @@ def test_a_consul_that_needs_metadata_gets_access(
 
 def test_a_consul_that_no_longer_needs_metadata_loses_access() -> None:
     plan = consul_config.update_drop_in(make_spec(), MetadataAccessState(drop_in=DROP_IN))
-    assert plan is not None
     assert plan_lines(plan) == [ALLOW[0], ALLOW[1].replace("write", "remove")]
 
 

@@ -40,7 +40,6 @@ def reset(machine: Machine, options: dict[str, Any]) -> None:
 
 def storage_in_use(machine: Machine) -> tuple[str, str]:
     info = machine.engine.info()
-    assert info is not None
     return info.data_root, info.storage_driver
 
 

@@ -578,7 +578,6 @@ def test_a_plan_says_who_would_be_reaped_and_does_nothing() -> None:
     machine = world.machines["server11"]
     found = {result.name: result.plan for result in preview(machine.spec, machine.host, STEPS)}
     plan = found["members"]
-    assert plan is not None
     assert "do remove worker21 from Consul" in plan_lines(plan)
     assert world.kv == before
     assert "catalogue" in traces_of(world, "worker21")

@@ -146,7 +146,6 @@ def test_a_manager_is_demoted_only_if_nothing_is_lost(condition, is_leader, othe
     nodes = (manager("a", is_damaged=True, is_leader=is_leader), *others)
     state = manager_copy.CopyState("a", "26.1.5", damaged(condition), nodes)
     plan = manager_copy.diff(make_spec(), state, SwarmInfo("active", "a", True), {})
-    assert plan is not None
     is_demoted = any(isinstance(each, DemoteThisNode) for each in plan.changes)
     assert is_demoted == (fix is None), plan_lines(plan)
     assert (fix or "") in plan.fix
@@ -156,6 +155,5 @@ def test_an_engine_that_cannot_start_from_its_copy_is_named():
     state = manager_copy.CopyState("a", "26.1.5", damaged())
     swarm = SwarmInfo("error", error="cannot decrypt")
     plan = manager_copy.diff(make_spec(servers=3), state, swarm, {})
-    assert plan is not None
     assert plan.blocked == "the copy of the Swarm's state on a is damaged: cannot decrypt"
     assert "--rejoin" in plan.fix

@@ -42,7 +42,6 @@ def test_a_membership_on_the_disk_is_not_overwritten_by_a_join():
     put_membership(worker)
     assert "membership on its disk, in /var/lib/docker/swarm" in cycle(worker).message
     info = worker.engine.info()
-    assert info is not None
     assert info.swarm.state == "inactive"
 
 
@@ -71,7 +70,6 @@ def test_a_volume_is_reported_until_its_directory_is_gone():
     )
     converge(world)
     listed = locations.observe(worker.spec, worker.host).report
-    assert listed is not None
     assert listed.names == ("rows",)
 
     worker.engine.volume_entries = ()
@@ -79,5 +77,4 @@ def test_a_volume_is_reported_until_its_directory_is_gone():
     for path in files:
         del worker.files.texts[path]
     deleted = locations.observe(worker.spec, worker.host).report
-    assert deleted is not None
     assert deleted.names == ()

@@ -43,7 +43,6 @@ def verdict_of(changes: dict[str, Any]) -> Verdict:
 
 def first(changes: dict[str, Any]) -> Finding:
     result = verdict_of(changes).root_cause
-    assert result is not None
     assert result.finding is not None
     return result.finding
 
@@ -211,6 +210,4 @@ def test_a_peer_is_not_called_healthy_now_because_it_may_have_been_removed() -> 
         functional.NO_NAMES | functional.changed(functional.OVER_TLS, sibling="worker1")
     )
     cause = diagnose_checks.diagnose(facts).root_cause
-    assert cause is not None
-    assert cause.finding is not None
     assert "unlike on worker1 when it was healthy, at " in cause.finding.evidence[0]

@@ -51,8 +51,6 @@ def follow_advice(file: DeletedFile) -> None:
         descriptor=file["descriptor"], inode=file["inode"], is_log=file["is_log"], pid=file["pid"]
     )
     first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
-    assert first is not None
-    assert first.finding is not None
     subprocess.run(
         ["sh", "-c", "\n".join(map(str, first.finding.fix))], check=False, capture_output=True
     )

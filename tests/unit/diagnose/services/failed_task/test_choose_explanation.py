@@ -403,7 +403,6 @@ def test_a_pulls_error_is_found_in_an_engine_log_in_json() -> None:
 )
 def test_a_refused_system_call_is_told_from_a_refused_path(line: str, kind: str) -> None:
     trouble = trouble_in_log([line])
-    assert trouble is not None
     assert trouble.kind == kind
 
 

@@ -156,7 +156,6 @@ def test_a_task_report_is_parsed_with_bounded_lists_and_values() -> None:
 
 def test_the_status_of_a_real_directory_has_its_mode_and_owner(tmp_path: Path) -> None:
     status = LocalFiles().status(tmp_path)
-    assert status is not None
     assert (status.mode, status.uid) == (tmp_path.stat().st_mode, tmp_path.stat().st_uid)
     assert LocalFiles().status(tmp_path / "missing") is None
 

@@ -17,7 +17,6 @@ from tests.unit.diagnose.test_diagnose import facts_of, judged
 def finding_of(name: str) -> Finding:
     facts = facts_of(Case("", "", "", NOT_STARTING[name][1]))
     cause = diagnose.diagnose(facts, only=["unit.docker"]).root_cause
-    assert cause is not None
     assert cause.finding is not None
     return cause.finding
 

@@ -67,7 +67,6 @@ def test_a_global_job_runs_on_each_node():
     swarm = SimulatedSwarm(*WORKERS)
     swarm.deploy(file("global-job"))
     result = JobResult.of(job(swarm))
-    assert result is not None
     assert (result.completed, result.nodes) == (3, ("alder", "birch", "cedar"))
 
 
