@@ -471,7 +471,7 @@ class RemoteShell(Protocol):
     def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> RemotePipe:
         """Like `run_call`, but return as soon as the function has started."""
 
-    def call(
+    def run_script(
         self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float
     ) -> RemoteResult:
         """Run shell text that installs something, as root; raises as `run_call` does.

@@ -152,7 +152,7 @@ def test_a_machine_is_reached_by_its_name_in_the_owners_ssh_config(
     """`Host` in ssh_config(5); whether a firewall is before it is asked at its address."""
     with owner.machine(new_key(owner.home, "host")):
         owner.configure(f"Host web\nHostName {HERE}")
-        assert client.call("web", "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script("web", "echo in", timeout_s=30).output == "in\n"
         assert client.known_host_key("web")
         assert client.is_port_reachable("root@web", owner.port)
     assert client.is_port_reachable("web", owner.port), "its refusal proves it, too"
@@ -171,7 +171,7 @@ def test_a_reset_connection_counts_as_an_answer(
 def connect_anew(owner: Owner, times: int) -> None:
     for _ in range(times):
         close_connections()
-        SshClient(owner.cluster_hosts).call(HERE, "id", timeout_s=30)
+        SshClient(owner.cluster_hosts).run_script(HERE, "id", timeout_s=30)
 
 
 #: What `ufw limit ssh` puts up (ufw/backend_iptables.py).
@@ -187,7 +187,7 @@ def test_all_commands_take_one_connection(owner: Owner, client: SshClient) -> No
         for action in ("--set", REFUSE):
             run("iptables", "-A", *limit.split(), *action.split())
         for number in range(8):
-            assert client.call(HERE, f"echo {number}", timeout_s=30).output == f"{number}\n"
+            assert client.run_script(HERE, f"echo {number}", timeout_s=30).output == f"{number}\n"
         with pytest.raises(LoginError):
             connect_anew(owner, 5)
 
@@ -196,8 +196,8 @@ def test_a_connection_that_has_ended_is_made_anew(owner: Owner, client: SshClien
     """As by a reboot of the machine."""
     with owner.machine(new_key(owner.home, "host")):
         with pytest.raises(HostError):
-            client.call(HERE, "kill -9 $PPID", timeout_s=30)
-        assert client.call(HERE, "echo again", timeout_s=30).output == "again\n"
+            client.run_script(HERE, "kill -9 $PPID", timeout_s=30)
+        assert client.run_script(HERE, "echo again", timeout_s=30).output == "again\n"
 
 
 # -- a command that follows another
@@ -208,7 +208,7 @@ def logins(owner: Owner) -> int:
 
 
 def next_command(owner: Owner, script: str = "echo $PPID") -> str:
-    return SshClient(owner.cluster_hosts).call(HERE, script, timeout_s=30).output
+    return SshClient(owner.cluster_hosts).run_script(HERE, script, timeout_s=30).output
 
 
 @pytest.fixture
@@ -424,7 +424,7 @@ def test_a_key_that_is_met_first_is_kept_for_the_cluster(owner: Owner, client: S
     owner.own_hosts.write_text(authority)
     assert client.known_host_key(HERE) == ""
     with owner.machine(key):
-        assert client.call(HERE, "id -u", timeout_s=30).output == "0\n"
+        assert client.run_script(HERE, "id -u", timeout_s=30).output == "0\n"
     assert client.known_host_key(HERE) == f"ED25519 {fingerprint(key)}"
     assert owner.cluster_hosts.read_text() == owner.name_of(key)
     assert owner.own_hosts.read_text() == authority
@@ -435,7 +435,7 @@ def test_hashed_names_are_read(owner: Owner, client: SshClient) -> None:
     owner.configure("HashKnownHosts yes")
     key = new_key(owner.home, "host")
     with owner.machine(key):
-        client.call(HERE, "id", timeout_s=30)
+        client.run_script(HERE, "id", timeout_s=30)
     assert HERE not in owner.cluster_hosts.read_text()
     assert client.known_host_key(HERE) == f"ED25519 {fingerprint(key)}"
 
@@ -459,12 +459,12 @@ def test_a_machine_with_another_host_key_than_the_known_one_gets_no_command(
             file.write_text(owner.name_of(known))
     with owner.machine(present):
         with pytest.raises(HostKeyMismatch) as caught:
-            client.call(HERE, f"touch {owner.home}/was-here", timeout_s=30)
+            client.run_script(HERE, f"touch {owner.home}/was-here", timeout_s=30)
         assert not (owner.home / "was-here").exists()
         assert f"known_hosts has other keys than {fingerprint(present)} (if" in str(caught.value)
         command = str(caught.value).rpartition("machine: ")[2].removesuffix(")")
         subprocess.run(["sh", "-c", command], check=True, cwd=owner.home)
-        assert client.call(HERE, "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script(HERE, "echo in", timeout_s=30).output == "in\n"
 
 
 @pytest.mark.parametrize("is_in_own", [True, False])
@@ -479,7 +479,7 @@ def test_a_host_key_is_replaced_in_the_files_that_have_the_old_one(
     owner.own_hosts.write_text(other + (old if is_in_own else ""))
     with owner.machine(present):
         assert len(client.replace_host_key(HERE)) == 1 + is_in_own
-        assert client.call(HERE, "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script(HERE, "echo in", timeout_s=30).output == "in\n"
     assert client.known_host_key(HERE) == f"ED25519 {fingerprint(present)}"
     client.forget_host_key(HERE)
     assert client.known_host_key(HERE) == (f"ED25519 {fingerprint(present)}" if is_in_own else "")
@@ -506,7 +506,7 @@ def test_a_node_of_an_earlier_release_stays_known(owner: Owner, client: SshClien
     owner.cluster_hosts.write_text(owner.name_of(key))
     owner.own_hosts.write_text(owner.name_of(new_key(owner.home, "older")))
     with owner.machine(key):
-        assert client.call(HERE, "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script(HERE, "echo in", timeout_s=30).output == "in\n"
 
 
 @pytest.mark.parametrize("file", ["own_hosts", "cluster_hosts"])
@@ -517,11 +517,11 @@ def test_keys_can_be_given_beforehand(owner: Owner, client: SshClient, file: str
         with pytest.raises(
             HostError, match=r"No ED25519 host key is known .*can add .*demo/known_hosts"
         ):
-            client.call(HERE, "id", timeout_s=30)
+            client.run_script(HERE, "id", timeout_s=30)
         scan = ["ssh-keyscan", "-p", str(owner.port), HERE]
         said = subprocess.run(scan, capture_output=True, check=True, timeout=30)
         getattr(owner, file).write_bytes(said.stdout)
-        assert client.call(HERE, "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script(HERE, "echo in", timeout_s=30).output == "in\n"
 
 
 def test_a_host_key_is_found_under_the_users_alias(owner: Owner, client: SshClient) -> None:
@@ -531,7 +531,7 @@ def test_a_host_key_is_found_under_the_users_alias(owner: Owner, client: SshClie
     owner.own_hosts.write_text(f"the-web {kind} {text}\n")
     assert client.known_host_key("web") == f"ED25519 {fingerprint(key)}"
     with owner.machine(key):
-        assert client.call("web", "echo in", timeout_s=30).output == "in\n"
+        assert client.run_script("web", "echo in", timeout_s=30).output == "in\n"
     assert not owner.cluster_hosts.exists()
 
 
@@ -546,7 +546,8 @@ def test_no_machine_gets_the_owners_ssh_agent(owner: Owner, client: SshClient) -
         ):
             patch.setenv("SSH_AUTH_SOCK", variables["SSH_AUTH_SOCK"])
             assert (
-                client.call(HERE, "echo agent: $SSH_AUTH_SOCK", timeout_s=30).output == "agent:\n"
+                client.run_script(HERE, "echo agent: $SSH_AUTH_SOCK", timeout_s=30).output
+                == "agent:\n"
             )
     finally:
         os.kill(int(variables["SSH_AGENT_PID"]), 15)
@@ -561,7 +562,7 @@ WORDS = ["$(id)", "a b", "it's", '"', "*", "\\", "`id`", "-n", "", "ü\n;id"]
 def test_words_arrive_as_they_are(owner: Owner, client: SshClient) -> None:
     text = 'printf "%s|" "$@"; cat'
     with owner.machine(new_key(owner.home, "host")):
-        said = client.call(HERE, text, *WORDS, stdin=b"x" * 500_000, timeout_s=30).output
+        said = client.run_script(HERE, text, *WORDS, stdin=b"x" * 500_000, timeout_s=30).output
     assert said == "|".join(WORDS) + "|" + "x" * 500_000
 
 
@@ -583,7 +584,7 @@ def test_an_answer_without_end_is_cut_off(owner: Owner, client: SshClient, strea
     program.write_text(program.read_text().replace("exec", f"echo $$ >{log}\nexec"))
     with owner.machine(new_key(owner.home, "host"), f"ForceCommand {stream}"):
         with pytest.raises(HostError, match="its answer is longer than 256 MiB"):
-            client.call(HERE, "id", timeout_s=120)
+            client.run_script(HERE, "id", timeout_s=120)
         assert not Path(f"/proc/{log.read_text().strip()}").exists()
 
 
@@ -592,7 +593,7 @@ def test_a_silent_machine_times_out(owner: Owner, client: SshClient) -> None:
         owner.machine(new_key(owner.home, "host"), "ForceCommand exec sleep 60"),
         pytest.raises(HostError, match="no end within 2 s"),
     ):
-        client.call(HERE, "id", timeout_s=2)
+        client.run_script(HERE, "id", timeout_s=2)
 
 
 def test_a_cloud_image_names_its_user(owner: Owner, client: SshClient) -> None:
@@ -601,7 +602,7 @@ def test_a_cloud_image_names_its_user(owner: Owner, client: SshClient) -> None:
         owner.machine(new_key(owner.home, "host"), f"ForceCommand {answer}"),
         pytest.raises(HostError, match=f"write its login as ubuntu@{HERE}"),
     ):
-        client.call(HERE, "id", timeout_s=30)
+        client.run_script(HERE, "id", timeout_s=30)
 
 
 def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClient) -> None:
@@ -615,7 +616,7 @@ def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClien
         (owner.home / "key.pub").write_text("")
         close_connections()
         with pytest.raises(LoginError, match=f"Permission denied.*ssh-add.*try: ssh root@{HERE}"):
-            SshClient(owner.cluster_hosts).call(HERE, "id", timeout_s=30)
+            SshClient(owner.cluster_hosts).run_script(HERE, "id", timeout_s=30)
 
 
 def test_nobody_talks_the_program_into_an_error_of_its_own(owner: Owner, client: SshClient) -> None:
@@ -625,7 +626,7 @@ def test_nobody_talks_the_program_into_an_error_of_its_own(owner: Owner, client:
         owner.machine(new_key(owner.home, "host"), script),
         pytest.raises(HostError, match=r"could not log in to .*: Host key verification"),
     ):
-        client.call(HERE, "id", timeout_s=30)
+        client.run_script(HERE, "id", timeout_s=30)
 
 
 def test_a_configuration_that_ssh_cannot_read_is_named(owner: Owner, client: SshClient) -> None:

@@ -68,7 +68,7 @@ class SshInstaller:
             return
         self.say(Progress.of(target.name, f"send {file.name}"))
         content = file.read_bytes()
-        result = self.shell.call(
+        result = self.shell.run_script(
             target.ssh,
             UPLOAD_SCRIPT,
             str(destination),
@@ -113,7 +113,7 @@ class SshInstaller:
         content = tar_archive(files).reveal().encode("latin-1")
         with futures.ThreadPoolExecutor(1) as pool:
             installation = pool.submit(
-                self.shell.call,
+                self.shell.run_script,
                 target.ssh,
                 INSTALL_SCRIPT,
                 PACKAGE_BY_SOURCE[source] if source else "",

@@ -114,11 +114,13 @@ class CheckedShell:
         with self._checked(machine):
             return self._client.open_pipe(machine, call, timeout_s=timeout_s)
 
-    def call(
+    def run_script(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         with self._checked(machine):
-            return self._client.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+            return self._client.run_script(
+                machine, script, *arguments, stdin=stdin, timeout_s=timeout_s
+            )
 
     def interact(self, machine: str, *command: str, has_terminal: bool) -> int:
         with self._checked(machine):

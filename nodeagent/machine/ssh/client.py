@@ -239,7 +239,7 @@ class SshClient:
     def _new_interpreter(self, machine: str) -> Interpreter:
         return Interpreter(self._ssh_command(machine, 'exec "$@"', interpreter.server_command()))
 
-    def call(
+    def run_script(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         """See `RemoteShell`. A user other than root needs sudo without a password."""

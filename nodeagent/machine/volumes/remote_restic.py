@@ -33,7 +33,9 @@ class RemoteRestic:
     def install(self, packages: Mapping[str, str]) -> list[str]:
         """Install the packages whose programs, the keys, are missing; return those packages."""
         pairs = [f"{program}={package}" for program, package in packages.items()]
-        result = self.node.shell.call(self.node.login, INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S)
+        result = self.node.shell.run_script(
+            self.node.login, INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S
+        )
         self.node.check(result)
         return result.output.split()
 

@@ -94,7 +94,7 @@ class Shell(FakeSsh):
     def nodes(self) -> dict[str, Node]:
         return self.model.nodes
 
-    def call(self, machine, script, *_arguments, stdin=b"", timeout_s):
+    def run_script(self, machine, script, *_arguments, stdin=b"", timeout_s):
         assert timeout_s > 0
         assert script in (installer.UPLOAD_SCRIPT, installer.INSTALL_SCRIPT)
         node = self._log_in(machine, script)

@@ -133,7 +133,7 @@ class FakeShell(FakeSsh):
         remote.after_restart()
         return RemoteResult(0, "", "")
 
-    def call(self, machine, script, *_arguments, stdin, timeout_s):
+    def run_script(self, machine, script, *_arguments, stdin, timeout_s):
         assert timeout_s > 0
         remote = self.remotes[machine]
         self.commands.append((machine, SCRIPT_NAMES[script]))

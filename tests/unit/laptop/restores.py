@@ -69,8 +69,8 @@ class Site:
         Path("release").write_text("a release")
         Path("demo/cluster.yaml").touch()  # by which the command recognises a cluster's directory
         self.words = ["--machines", "new.txt", "--yes"]
-        self._call_others, self._become_others = laptop.shell.call, laptop.shell.become
-        patch(laptop.shell, "call", self._call)
+        self._call_others, self._become_others = laptop.shell.run_script, laptop.shell.become
+        patch(laptop.shell, "run_script", self._call)
         patch(laptop.shell, "run_on_pipe", self._run_restic, raising=False)
         patch(laptop.shell, "print_uploaded_backup", _uploaded_backup, raising=False)
         patch(laptop.shell, "become", self._become)
