@@ -24,7 +24,6 @@ from tests.lab.rig.host import run
 from tests.unit.fakes import World, make_spec
 
 PROJECT = Path(__file__).parents[2]
-OLD = ("classic", "bookworm")  # Engine 20.10, which does not know --validate
 UNIT = ("/usr/sbin/dockerd", "-H", "fd://", "--containerd=/run/containerd/containerd.sock")
 
 # Prints what the adapter says inside; the project is at /mnt, and needs no more than Python here.

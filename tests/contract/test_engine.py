@@ -989,7 +989,6 @@ CONTAINER_CALLS = (
 @pytest.mark.parametrize("kind", ["fake", "no socket", "nobody listens"])
 def test_requests_to_an_engine_that_is_down_are_errors(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
-    found: dict[str, HostError | None]
     if kind == "fake":
         machine = World().machine(make_spec("server"), "10.10.0.11")
         machine.systemd.units[paths.ENGINE_UNIT] = Unit("loaded", "inactive")

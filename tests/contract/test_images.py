@@ -92,8 +92,7 @@ def real(tmp_path: Path, account: None) -> Iterator[ImageArchives]:
 @pytest.fixture(params=["fake", REAL])
 def adapter(request: pytest.FixtureRequest) -> Protocol:
     if request.param == "real":
-        real: Protocol = request.getfixturevalue("real")
-        return real
+        return request.getfixturevalue("real")
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.images.registry.add(IMAGE)
     return machine.images

@@ -44,7 +44,6 @@ TOKEN = "dop_v1_of_the_lab"
 PUBLIC = OWNER.rpartition(".")[0]
 #: The provider's images by name, and the flavour of the lab's machines for each.
 IMAGES = {"debian-13-x64": "trixie", "debian-12-x64": "bookworm"}
-REGION = "nyc3"
 
 Answer = tuple[int, dict[str, Any] | None]  # HTTP status, and the body if there is one
 Query = dict[str, str]

@@ -9,7 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -80,9 +80,8 @@ class Node:
 
     @property
     def host(self) -> Host:
-        parts = {name: cast("Any", Nothing()) for name in Host.__dataclass_fields__}
-        parts |= {"files": self.files, "pki": PKI, "systemd": cast("Any", self)}
-        parts["engine_program"] = cast("Any", self)
+        parts = {name: Nothing() for name in Host.__dataclass_fields__}
+        parts |= {"files": self.files, "pki": PKI, "systemd": self, "engine_program": self}
         return Host(**parts)
 
     @property

@@ -278,7 +278,6 @@ def test_no_check_crashes_on_any_single_fact_that_is_missing_or_null() -> None:
             others = {name: value for name, value in facts.sources.items() if name != source}
             verdict = diagnose.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
             assert [each for each in verdict.results if each.status == "crash"] == [], source
-            empty: object
             for empty in (None, {}, []):
                 diagnose.diagnose(Facts({**others, source: empty}, facts.unknown))
 

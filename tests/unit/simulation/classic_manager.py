@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ManagerInfo
 from tests.unit.simulation.certificates import trust_each_other
 
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
-
 
 class FakeManager:
     """Fulfils `ClassicManager`: asks any machine's manager, with this machine's certificate."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.world = machine.world
 
@@ -52,10 +47,10 @@ class FakeManager:
         for name in known:
             self.world.machines[name].engine.neighbours |= known
 
-    def _machines(self) -> list[Machine]:
+    def _machines(self):
         return list(self.world.machines.values())
 
-    def _machine_with_manager(self, address: str) -> Machine | None:
+    def _machine_with_manager(self, address: str):
         """Return the machine at this address if a manager runs on it."""
         machine = next((known for known in self._machines() if known.address == address), None)
         if machine is None or machine.is_off:

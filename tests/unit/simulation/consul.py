@@ -6,18 +6,15 @@ from __future__ import annotations
 import functools
 import json
 import re
-import threading
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
 from nodeagent.agent.steps.acls import MANAGEMENT_POLICY
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, Secret
-from nodeagent.machine.consul.protocol import KeysCallback
 from nodeagent.machine.model import (
     DEFINITION_DIGEST_KEY,
     SERVICE_ID_PREFIX,
@@ -37,9 +34,6 @@ from nodeagent.machine.model import (
 )
 from tests.unit.simulation.certificates import PKI, is_trusted
 from tests.unit.simulation.consul_access import Rules, is_allowed
-
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
 
 #: The file with the id under which Consul knows this machine.
 NODE_ID = paths.CONSUL_DATA / "node-id"
@@ -67,7 +61,7 @@ class FakeConsul:
     Whether it runs at all is a matter of its unit or container: see `Machine.consul_is_up`.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.world = machine.world
         self.registered: dict[str, Service] = {}  # by the service's id
@@ -595,6 +589,3 @@ class FakeConsul:
         if session in self.world.sessions:
             self._require(f"session:{self.world.sessions[session]}", "write")
         self.world.end_session(session)
-
-    def watch(self, prefix: str, on_change: KeysCallback, stop: threading.Event) -> None:
-        raise AssertionError("the simulation has no threads that watch")

@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import paths, port_numbers
@@ -34,9 +34,6 @@ from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.orchestrator import listed_service
 from tests.unit.simulation.swarm import Swarm
 
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
-
 #: The file in which an Engine keeps that it is in a Swarm. Only managers have the raft beside it.
 SWARM_STATE = Path("/var/lib/docker") / swarm_mode.SWARM_STATE
 _RAFT = SWARM_STATE.parent / "raft"
@@ -50,7 +47,7 @@ _NO_LEADER = "rpc error: code = Unknown desc = The swarm does not have a leader.
 class FakeProgram:
     """Fulfils `EngineProgram`: the installed `dockerd`, whether it runs or not."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.installed_version = "26.1.5"
         self.is_with_consul = True  # whether the build can use Consul, if it is old enough to
@@ -118,7 +115,7 @@ class FakeEngine:
     Its unit in systemd starts and stops it, see `Machine.engine_is_up`.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.volume_entries: tuple[JsonObject, ...] = ()
         self.machine = machine
         self.world = machine.world
@@ -593,9 +590,6 @@ class FakeEngine:
     def swarm_unlock_key(self) -> Secret:
         self._require_manager()
         return Secret("")
-
-    def swarm_unlock(self, key: Secret) -> None:
-        raise AssertionError("no simulated Swarm is locked")
 
     def swarm_rotate_tokens(self) -> None:
         self._require_manager().rotations += 1

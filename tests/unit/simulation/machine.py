@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from nodeagent.agent.steps import consul_binary, dns
 from nodeagent.agent.steps.kernel import CGROUP, SWAP_V2
@@ -26,9 +25,6 @@ from tests.unit.simulation.system_engine import FakeSystemEngine
 from tests.unit.simulation.systemd import FakeSystemd
 from tests.unit.simulation.updater import FakeUpdater
 
-if TYPE_CHECKING:
-    from tests.unit.simulation.world import World
-
 #: What systemd-resolved writes to its stub file, to which /etc/resolv.conf is a link.
 RESOLVED_STUB = "# by systemd-resolved\nnameserver 127.0.0.53\noptions edns0 trust-ad\n"
 
@@ -40,7 +36,7 @@ class Machine:
     situation and to look at the outcome.
     """
 
-    def __init__(self, world: World, spec: NodeSpec, name: str, address: str) -> None:
+    def __init__(self, world, spec: NodeSpec, name: str, address: str) -> None:
         self.world = world
         self.given_spec = spec
         self.name = name

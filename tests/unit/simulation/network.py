@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 import re
-import threading
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from nodeagent.agent.steps import dns
 from nodeagent.agent.steps.acls import ANONYMOUS_ACCESSOR
@@ -14,14 +12,11 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule
 
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
-
 
 class FakeNetwork:
     """Fulfils `HostNetwork`."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.guard_rules: tuple[Rule, ...] = ()  # there while the guard's unit is active
         self.dns_rules: tuple[Rule, ...] = ()  # there while the unit for DNS is active
@@ -99,20 +94,14 @@ class FakeNetwork:
     def show(self, *command: str) -> str:
         return ""
 
-    def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
-        raise AssertionError("the simulation has no WireGuard")
-
     def uplinks(self) -> tuple[str, ...]:
         return ("eth0",)
-
-    def watch_rules(self, wake: Callable[[], None], stop: threading.Event) -> None:
-        raise AssertionError("the simulation has no threads that watch")
 
 
 class FakeResolver:
     """Fulfils `Resolver`: DNS as the machine's programs use it."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.names: dict[str, tuple[str, ...]] = {}  # each with its addresses
         self.domains: tuple[str, ...] = ()  # those that systemd-resolved sends to Consul

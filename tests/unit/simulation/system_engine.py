@@ -1,22 +1,16 @@
 """The System Engine of one machine, and what runs in it: Consul, and classic Swarm's containers."""
-# ruff: noqa: ARG002 - protocols have parameters that a simulation does not need
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, SwarmInfo
-
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
 
 
 def _file_of(container: str) -> Path:
@@ -27,7 +21,7 @@ def _file_of(container: str) -> Path:
 class FakeSystemEngine:
     """Fulfils `ContainerEngine`. Containers are known by their names."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.images: set[str] = set()
         self.outdated: set[str] = set()  # containers whose image has a newer one of its name
@@ -163,9 +157,6 @@ class FakeSystemEngine:
             raise HostError(
                 "run consul validate in", "the System Engine", self.machine.config_error
             )
-
-    def watch(self, wake: Callable[[], None], stop: threading.Event) -> None:
-        raise AssertionError("the simulation has no threads that watch")
 
     # What the programs in the containers do.
 

@@ -1,17 +1,14 @@
 """The service manager of one machine, and what the programs of its units do when they start."""
-# ruff: noqa: ARG002 - protocols have parameters that a simulation does not need
 
 from __future__ import annotations
 
 import contextlib
 import json
 import re
-import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from subprocess import TimeoutExpired
-from typing import TYPE_CHECKING
 
 from nodeagent.agent import boot
 from nodeagent.agent.classic import cluster_store
@@ -21,9 +18,6 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import DiskMount, Rule, Unit
 from tests.unit.simulation.certificates import PKI, is_trusted
-
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
 
 
 @dataclass(frozen=True)
@@ -40,7 +34,7 @@ class EnginePort:
 class FakeSystemd:
     """Fulfils `Systemd`. A unit starts at once, or fails; nothing is pending."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.units = {
             paths.ENGINE_UNIT: Unit("loaded", "active", "run-0", "enabled"),
@@ -322,9 +316,6 @@ class FakeSystemd:
     def last_lines(self, name: str, count: int) -> tuple[str, ...]:
         lines = self._engine_errors if name == paths.ENGINE_UNIT else ()
         return self.failing_units.get(name, lines)[-count:]
-
-    def watch(self, name: str, wake: Callable[[], None], stop: threading.Event) -> None:
-        raise AssertionError("the simulation has no threads that watch")
 
     def notify(self, **values: str) -> None:
         self.notifications.append(values)

@@ -5,20 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.linux.apt_protocol import Upgrade
 
-if TYPE_CHECKING:
-    from tests.unit.simulation.machine import Machine
-
 
 class FakeUpdater:
     """Fulfils `Updater`."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine) -> None:
         self.machine = machine
         self.available: list[Upgrade] = []
         self.versions: dict[str, tuple[str, ...]] = {}  # newer ones, by package, newest first

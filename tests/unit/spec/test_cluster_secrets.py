@@ -8,7 +8,6 @@ import re
 import uuid
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -23,7 +22,6 @@ SPEC = make_spec()
 OTHER = cluster_secrets.new(PKI, NOW)  # another cluster
 NEW = OTHER.cluster_key
 NEW_CA = OTHER.authorities[0]
-Data = dict[str, Any]
 MADE = "copy it again, from where you keep it or from /etc/nodeagent/secrets.json of another server"
 MADE_FOR_WORKERS = (
     "copy it again, from /etc/nodeagent/secrets.json of another worker or from new user-data for "

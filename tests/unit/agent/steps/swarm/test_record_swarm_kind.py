@@ -28,7 +28,6 @@ SPECS = {
 }
 SERVER, WORKER = SPECS["server", "auto"], SPECS["worker", "auto"]
 NO_CONSUL = "this build of Docker Engine 20.10.24+dfsg1 has no Consul in it"
-SWARM = SwarmInfo("active", "node-1", True, "swarm-1")
 MEMBER_STATES: dict[str, NativeState | classic_swarm.MembershipState] = {
     "native": NativeState("server11", "10.10.0.11", None, {}, {}),
     "classic": classic_swarm.MembershipState(
