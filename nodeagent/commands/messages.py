@@ -14,12 +14,7 @@ import sys
 import threading
 from typing import TextIO
 
-from nodeagent.core.advice import (
-    Line,
-    advise,
-    as_text,
-    render,
-)
+from nodeagent.core.advice import Line, advise, as_text, render
 from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import terminal_size
 from nodeagent.machine import standard_streams, terminal

@@ -79,11 +79,7 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
 
 
 def plan_text(
-    rows: Sequence[JsonObject],
-    columns: int,
-    paused: str = "",
-    *,
-    fix_columns: int | None = None,
+    rows: Sequence[JsonObject], columns: int, paused: str = "", *, fix_columns: int | None = None
 ) -> str:
     """Return what a cycle would do, for a terminal `columns` wide.
 

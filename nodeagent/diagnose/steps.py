@@ -19,11 +19,7 @@ from nodeagent.diagnose.collect import STATUS, TOTAL_TIMEOUT_S, Context, FactSou
 from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import LAYERS, CheckPatterns, Facts, Finding, Remedy, failure, note
-from nodeagent.shared.fixes import (
-    Fix,
-    restarts,
-    worst_risk,
-)
+from nodeagent.shared.fixes import Fix, restarts, worst_risk
 from nodeagent.shared.reason_codes import ReasonCode
 
 if TYPE_CHECKING:

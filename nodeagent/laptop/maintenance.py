@@ -20,11 +20,7 @@ from typing import Literal, NamedTuple, ParamSpec
 from nodeagent.core import json_records
 from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import one_line, shell_command
-from nodeagent.core.errors import (
-    HostError,
-    NodeagentError,
-    RefusedError,
-)
+from nodeagent.core.errors import HostError, NodeagentError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.core.quantities import DAY_S

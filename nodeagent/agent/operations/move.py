@@ -35,11 +35,7 @@ from nodeagent.machine.swarm.services import SwarmService, data_name
 from nodeagent.shared import jobs
 from nodeagent.shared.backups import backup_volumes, restore_states
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
-from nodeagent.shared.records.volume_records import (
-    RegistryLogins,
-    VolumeRestore,
-    WantedVolume,
-)
+from nodeagent.shared.records.volume_records import RegistryLogins, VolumeRestore, WantedVolume
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.companions import with_companions
 from nodeagent.shared.volumes.locations import Locations

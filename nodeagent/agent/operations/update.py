@@ -11,10 +11,7 @@ from nodeagent.core import paths
 from nodeagent.core.advice import Advice, advise
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.update_records import UpdateJobState
-from nodeagent.shared.reports.update_list import (
-    UPDATE_NOW_COMMAND,
-    UpdateList,
-)
+from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, UpdateList
 from nodeagent.spec.spec import NodeSpec
 
 

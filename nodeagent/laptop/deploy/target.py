@@ -22,11 +22,7 @@ from nodeagent.laptop.deploy.on_node import (
 )
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
-from nodeagent.laptop.ssh.cluster import (
-    RemoteCluster,
-    RemoteCommandFailed,
-    run_command,
-)
+from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.laptop.volumes import volumes

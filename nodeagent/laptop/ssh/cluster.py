@@ -17,13 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar
 from nodeagent.core import json_text, paths
 from nodeagent.core.advice import Line, Say, advise, printable
 from nodeagent.core.control_characters import one_line, one_line_each, shell_command
-from nodeagent.core.errors import (
-    Exit,
-    HostError,
-    RefusedError,
-    UsageError,
-    WrongMachine,
-)
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import terminal_size
 from nodeagent.laptop.directory.directory import ClusterDirectory

@@ -18,10 +18,7 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.features.cluster_backups import retention, schedule
-from nodeagent.agent.features.volumes.cluster_records import (
-    ClusterRecords,
-    services_with_data,
-)
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, services_with_data
 from nodeagent.agent.steps import acls, swarm_mode
 from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths

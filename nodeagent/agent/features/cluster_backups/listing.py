@@ -8,10 +8,7 @@ from dataclasses import replace
 from nodeagent.agent.features.cluster_backups.backup_job import BackupJob
 from nodeagent.agent.features.cluster_backups.schedule import current_state, summarise
 from nodeagent.agent.features.volumes.backup import backup_command
-from nodeagent.agent.features.volumes.cluster_records import (
-    backed_up_volumes,
-    read_if_possible,
-)
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes, read_if_possible
 from nodeagent.agent.steps.disruption import anonymous_without_backup
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError

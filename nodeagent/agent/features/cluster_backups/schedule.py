@@ -13,10 +13,7 @@ from dataclasses import replace
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.cluster_backups.retention import retained
-from nodeagent.agent.features.volumes.cluster_records import (
-    backed_up_volumes,
-    read_if_possible,
-)
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes, read_if_possible
 from nodeagent.agent.steps import quorum
 from nodeagent.agent.steps.disruption import anonymous_without_backup
 from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
