@@ -14,11 +14,13 @@ All other exceptions are bugs and show a traceback.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:  # the helper process imports this module, and mostly needs none of these
+    from collections.abc import Iterator
     from pathlib import Path
 
     from nodeagent.core.advice import Advice, Line
@@ -226,6 +228,15 @@ class WrongMachine(HostError, RefusedError):
 
         super().__init__("work on", name, f"it {problem}", fix)
         self.advice = advise(fix).after(f"{name} {problem}: ")
+
+
+@contextlib.contextmanager
+def as_host_error(operation: str, target: str | Path, *errors: type[Exception]) -> Iterator[None]:
+    """Raise these errors in the block as HostError: `could not OPERATION TARGET: ERROR`."""
+    try:
+        yield
+    except errors as error:
+        raise HostError(operation, target, error) from error
 
 
 def without_tokens(text: str) -> str:

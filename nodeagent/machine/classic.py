@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.core import json_text, paths, port_numbers
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, as_host_error
 from nodeagent.machine.model import ManagerInfo
 
 # -- Manager API
@@ -123,7 +123,7 @@ def _push_pull(address: str, members: bytes) -> bytes:
     """Send a member list to an Engine, and return the Engine's own list."""
     endpoint = (address, port_numbers.ENGINE_GOSSIP_PORT)
     response = b""
-    try:
+    with as_host_error("ask for its neighbours", f"the Engine of {address}", OSError):
         with socket.create_connection(endpoint, TIMEOUT_S) as connection:
             connection.sendall(members)
             while chunk := connection.recv(1 << 16):
@@ -132,6 +132,4 @@ def _push_pull(address: str, members: bytes) -> bytes:
                     raise OSError("its response is too large")
         if not response:
             raise OSError("it closed the connection")
-    except OSError as error:
-        raise HostError("ask for its neighbours", f"the Engine of {address}", error) from error
     return response

@@ -24,7 +24,7 @@ from pathlib import Path
 from sdnotify import SystemdNotifier
 
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, without_tokens
+from nodeagent.core.errors import HostError, as_host_error, without_tokens
 from nodeagent.machine.linux import mtime_cache, system_calls
 from nodeagent.machine.model import CommandWord, DiskMount, Unit
 from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
@@ -200,12 +200,10 @@ class SystemdManager:
         if link is None:
             _systemctl("enable", "--", name)
             return
-        try:
+        with as_host_error("enable", name, OSError):
             link.parent.mkdir(exist_ok=True)
             if not link.is_symlink():
                 link.symlink_to(paths.UNITS / name)
-        except OSError as error:
-            raise HostError("enable", name, error) from error
 
     def _wants_link(self, name: str) -> Path | None:
         """Return the path of the link in a `.wants` directory that enables a unit.
@@ -315,13 +313,11 @@ class SystemdManager:
         # The library encodes as Latin-1. UTF-8 that is decoded as Latin-1 passes through unchanged.
         utf8 = "\n".join(lines).encode()
         message = utf8.decode("latin-1")
-        try:
+        with as_host_error("notify", "systemd", OSError):
             notifier = SystemdNotifier(debug=True)  # otherwise it hides every error
             with notifier.socket as client:
                 client.settimeout(1)
                 notifier.notify(message)
-        except OSError as error:
-            raise HostError("notify", "systemd", error) from error
 
 
 def _is_unit_stable(output: str) -> bool:

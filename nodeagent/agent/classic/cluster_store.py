@@ -17,7 +17,7 @@ from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import KEEP_MODE
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, as_host_error
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
@@ -38,11 +38,9 @@ def prepare(host: Host) -> None:
     """
     file_text = host.files.read(paths.DAEMON_JSON)
     record_text = host.files.read(paths.ENGINE_RECORD)
-    try:
+    with as_host_error("read", paths.DAEMON_JSON, ValueError):
         present = daemon_json.parse(file_text)
         record = daemon_json.EngineOptionsRecord.parse(record_text)
-    except ValueError as error:
-        raise HostError("read", paths.DAEMON_JSON, error) from error
     if present.get("cluster-store") != daemon_json.CLUSTER_STORE_URL:
         return
     reason = swarm_mode.why_not_classic(host)

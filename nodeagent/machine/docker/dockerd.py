@@ -11,12 +11,12 @@ import mmap
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, Secret
+from nodeagent.core.errors import HostError, Secret, as_host_error
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.linux import mtime_cache
@@ -168,52 +168,42 @@ class Dockerd:
     def swarm_files(self, directory: Path) -> SwarmFiles:
         from nodeagent.machine.swarm import raft_wal
 
-        with _as_host_error("read", directory):
+        with as_host_error("read", directory, OSError, ValueError):
             return raft_wal.describe(directory)
 
     def swarm_objects(self, directory: Path) -> SwarmObjects:
         from nodeagent.machine.swarm import raft_objects, raft_wal
 
-        with _as_host_error("read the log in", directory):
+        with as_host_error("read the log in", directory, OSError, ValueError):
             return raft_objects.list_objects(raft_wal.read(directory, ""))
 
     def rewrite_swarm_log(self, directory: Path, endpoint: str, pins: Sequence[Pin] = ()) -> None:
         from nodeagent.machine.swarm import raft_wal
 
-        with _as_host_error("rewrite the log in", directory):
+        with as_host_error("rewrite the log in", directory, OSError, ValueError):
             raft_wal.rewrite(directory, endpoint, pins)
 
     def renew_swarm_certificate(self, directory: Path) -> None:
         from nodeagent.machine.swarm import raft_wal
 
-        with _as_host_error("renew the certificate in", directory):
+        with as_host_error("renew the certificate in", directory, OSError, ValueError):
             raft_wal.renew_certificate(directory)
-
-
-@contextlib.contextmanager
-def _as_host_error(operation: str, directory: Path) -> Iterator[None]:
-    try:
-        yield
-    except (OSError, ValueError) as error:
-        raise HostError(operation, directory, error) from error
 
 
 def _contains(program: Path, text: bytes) -> bool:
     """Whether a binary contains a text. The file has about 100 MB, so it is mapped, not read."""
-    try:
-        with (
-            program.open("rb") as file,
-            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as contents,
-        ):
-            return contents.find(text) >= 0
-    except (OSError, ValueError) as error:
-        raise HostError("read", program, error) from error
+    with (
+        as_host_error("read", program, OSError, ValueError),
+        program.open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as contents,
+    ):
+        return contents.find(text) >= 0
 
 
 def _start_as_nobody(program: Path, flags: Sequence[str], options: Path) -> str:
     """Start dockerd as an unprivileged user; return why it refuses its options, or ""."""
     copy = options.with_suffix(".shown")  # only root can read `options`
-    try:
+    with as_host_error("check the options of", program, OSError, subprocess.SubprocessError):
         copy.unlink(missing_ok=True)  # left by a run that was killed
         descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
         with open(descriptor, "wb") as file:
@@ -235,8 +225,6 @@ def _start_as_nobody(program: Path, flags: Sequence[str], options: Path) -> str:
             )
         finally:
             copy.unlink(missing_ok=True)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise HostError("check the options of", program, error) from error
     lines = [line for line in result.stderr.splitlines() if line.strip()]
     if NOT_ROOT in result.stderr or not lines:
         return ""

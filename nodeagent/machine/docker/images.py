@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.core import error_texts
-from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.errors import HostError, NoAnswer, as_host_error
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.client import EngineSocket
@@ -69,10 +69,8 @@ class DockerImages:
         with self._with_deadline("list the images of"):
             layout = self._current_layout(containerd_root)
             images = self._current_images(layout, known_ids)
-        try:
+        with as_host_error("look at", layout.directory, OSError):
             disk = os.statvfs(layout.directory)
-        except OSError as error:
-            raise HostError("look at", layout.directory, error) from error
         now = time.monotonic()
         self._refused_at = {
             id_: at for id_, at in self._refused_at.items() if now < at + REMOVAL_RETRY_S

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import HostError, RetryPostponed
+from nodeagent.core.errors import HostError, RetryPostponed, as_host_error
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.host_wrappers import with_methods
@@ -46,12 +46,9 @@ class Downloads:
 def _file_digest(path: str) -> str:
     """Return a local file's SHA-256; raises HostError."""
     digest = hashlib.sha256()
-    try:
-        with open(path, "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                digest.update(chunk)
-    except OSError as error:
-        raise HostError("fetch", path, error) from error
+    with as_host_error("fetch", path, OSError), open(path, "rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            digest.update(chunk)
     return digest.hexdigest()
 
 

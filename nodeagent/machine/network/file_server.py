@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from time import monotonic
 
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import as_host_error
 
 TCP_NOTSENT_LOWAT = 25  # linux/tcp.h; `socket` lacks it in portable builds of Python
 
@@ -214,10 +214,8 @@ class FileServer:
         if not address:
             return
         limiter = ConnectionLimiter(MAX_CLIENTS, MAX_LAG_S)
-        try:
+        with as_host_error("listen on", f"{address}:{port}", OSError):
             self._listener = TcpListener((address, port), limiter, self._send_file)
-        except OSError as error:
-            raise HostError("listen on", f"{address}:{port}", error) from error
         self._address = address
 
     def _send_file(self, client: ClientConnection) -> None:

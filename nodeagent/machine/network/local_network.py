@@ -23,7 +23,7 @@ from typing import Any
 import psutil
 
 from nodeagent.core import json_text, port_numbers
-from nodeagent.core.errors import HostError, Secret
+from nodeagent.core.errors import HostError, Secret, as_host_error
 from nodeagent.machine.linux.proc_net import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
 from nodeagent.machine.process.subprocesses import run, systemd_run_command
@@ -156,10 +156,8 @@ class LocalNetwork:
 
     def uplinks(self) -> tuple[str, ...]:
         """Find the default routes in the main table."""
-        try:
+        with as_host_error("read", "the routes", OSError):
             table = Path(ROUTE_TABLE).read_text("ascii")
-        except OSError as error:
-            raise HostError("read", "the routes", error) from error
         names = {route.interface for route in parse_routes(table) if route.network.prefixlen == 0}
         return tuple(sorted(names))
 
@@ -176,11 +174,9 @@ class LocalNetwork:
     def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
         from nodeagent.machine.network import port_probe
 
-        try:
+        with as_host_error("send through", interface, OSError):
             for peer in peers:  # one by one, since there may be more peers than file descriptors
                 port_probe.send(address, {f"udp/{port}/{peer}"}, interface)
-        except OSError as error:
-            raise HostError("send through", interface, error) from error
 
     def watch_rules(self, wake: Callable[[], None], stop: threading.Event) -> None:
         """Listen for the kernel's rtnetlink(7) notifications, which needs no privilege."""

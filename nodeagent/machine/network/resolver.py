@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, port_numbers
-from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.errors import HostError, NoAnswer, as_host_error
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.process.subprocesses import run
 
@@ -71,10 +71,8 @@ class DnsResolver:
         listed = _hosts_file_addresses(name)
         if listed:
             return listed
-        try:
+        with as_host_error("use", self._resolv_conf, dns.exception.DNSException):
             resolver = dns.resolver.Resolver(self._resolv_conf)
-        except dns.exception.DNSException as error:
-            raise HostError("use", self._resolv_conf, error) from error
         names = _srv_targets(resolver, name) or (name,)
         addresses = []
         for target in names:
@@ -116,12 +114,10 @@ def _query_consul(server: Endpoint, name: str) -> tuple[str, ...]:
     import dns.rcode
     import dns.rdatatype
 
-    try:
+    with as_host_error("resolve SRV of", name, dns.exception.DNSException):
         query = dns.message.make_query(name, dns.rdatatype.SRV)
         wire = query_by_tcp(server, query.to_wire(), LIFETIME_S)
         response = dns.message.from_wire(wire)
-    except dns.exception.DNSException as error:
-        raise HostError("resolve SRV of", name, error) from error
     rcode = response.rcode()
     if rcode not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
         raise HostError("resolve SRV of", name, f"Consul answers {dns.rcode.to_text(rcode)}")

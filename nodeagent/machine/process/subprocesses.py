@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.core.errors import CommandTimeout, HostError
+from nodeagent.core.errors import CommandTimeout, HostError, as_host_error
 
 TIMEOUT_S = 10  # for a program that returns at once; pass more for one that waits
 # The minimum while apt installs a new machine's packages, perhaps on its only CPU. Two
@@ -71,7 +71,7 @@ def run_to_end(
 
     Raises HostError if it cannot be started or times out. Its children are killed with it.
     """
-    try:
+    with as_host_error("run", name, OSError):
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -83,8 +83,6 @@ def run_to_end(
             cwd=directory,
             start_new_session=True,
         )
-    except OSError as error:
-        raise HostError("run", name, error) from error
     with process:
         try:
             output, errors = process.communicate(timeout=timeout_s)
@@ -102,10 +100,8 @@ def version_output(program: str) -> str:
 
     Some programs need 0.1 s of CPU time for it. Raises HostError as `run` does.
     """
-    try:
+    with as_host_error("ask for its version", program, OSError):
         file = os.stat(program)
-    except OSError as error:
-        raise HostError("ask for its version", program, error) from error
     with _version_lock:
         return _cached_version_output(program, file.st_mtime_ns, file.st_ino)
 

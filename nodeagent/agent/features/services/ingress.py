@@ -20,7 +20,7 @@ from nodeagent.agent.features.services.definitions import (
     is_for_catalogue,
 )
 from nodeagent.core import json_text, paths
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, as_host_error
 from nodeagent.machine.docker.containers import Containers, PublishedPort, RunningContainer
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import threads
@@ -57,10 +57,8 @@ def dump(services: Iterable[RunningContainer]) -> str:
 
 def parse_ingress_list(text: str) -> tuple[RunningContainer, ...]:
     """Read what `dump` has written; raises HostError for anything else."""
-    try:
+    with as_host_error("read", "the Swarm's services in Consul", ValueError, KeyError, TypeError):
         return tuple(_parse_service(item) for item in json_text.parse(text or "[]"))
-    except (ValueError, KeyError, TypeError) as error:
-        raise HostError("read", "the Swarm's services in Consul", error) from error
 
 
 def _parse_service(item: JsonObject) -> RunningContainer:

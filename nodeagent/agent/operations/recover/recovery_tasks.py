@@ -42,7 +42,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 )
 from nodeagent.agent.steps import acls, quorum, surviving_worker, swarm_mode, voters
 from nodeagent.core import json_text, paths, port_numbers
-from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.errors import HostError, NoAnswer, as_host_error
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import majority
 from nodeagent.machine import polling
@@ -204,10 +204,8 @@ def _survey_swarm(host: Host) -> EngineSurvey:
 def _read_membership(host: Host, copy: Path | None = None) -> JsonObject:
     """Return docker-state.json of the Engine or of a copy; it is empty outside a Swarm."""
     path = (copy or swarm_directory(host)) / swarm_copies.MEMBERSHIP_FILE
-    try:
+    with as_host_error("read", path, ValueError, TypeError):
         return dict(json_text.parse(host.files.read(path) or "{}"))
-    except (ValueError, TypeError) as error:
-        raise HostError("read", path, error) from error
 
 
 def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
