@@ -37,6 +37,10 @@ def in_words(sentence: str, risk: Risk = "unknown", *, stops_engine: bool = Fals
     return Fix(sentence, risk, stops_engine=stops_engine, form="prose")
 
 
+def restarts_engine_in_words(sentence: str) -> Fix:
+    return restarts_engine(sentence, form="prose")
+
+
 def as_commands(look: Iterable[str | Fix]) -> Fixes:
     """Return the records of a finding's `look`."""
     return tuple(read_only(each) if isinstance(each, str) else each for each in look)

@@ -45,7 +45,7 @@ from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S, Certificate
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.fixes import in_words
+from nodeagent.shared.fixes import restarts_engine_in_words
 from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import (
@@ -246,11 +246,9 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
     if _runs_without_port(state):
         return block(
             f"the Engine runs without its port: {paths.ENGINE_PORT_UNIT} is {state.socket.active}",
-            fix=in_words(
+            fix=restarts_engine_in_words(
                 f"ss -ltnp 'sport = :{port_numbers.ENGINE_PORT}'; once that is free: "
-                "systemctl restart docker.service",
-                "restarts",
-                stops_engine=True,
+                "systemctl restart docker.service"
             ),
             code="engine-port-closed",
         )

@@ -54,7 +54,7 @@ from nodeagent.machine.docker import dockerd
 from nodeagent.machine.docker.socket_owner import OtherEngineError
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.shared.engine_upgrade import UPGRADE_IN_PLACE
-from nodeagent.shared.fixes import in_words, restarts, safe
+from nodeagent.shared.fixes import restarts, restarts_engine_in_words, safe
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import STORAGE_OPTIONS, EngineOptionsRecord, Options
@@ -154,7 +154,7 @@ def _merge_options(
         flags=daemon_json.flag_values(flags),
     )
     if refusal:
-        return block(refusal, fix=in_words(fix, "restarts", stops_engine=True))
+        return block(refusal, fix=restarts_engine_in_words(fix))
     return merged.options
 
 
@@ -464,11 +464,9 @@ def _start_unit(state: EngineState) -> Plan | None:
             problem = f"{problem}: {reason}"
         return block(
             problem,
-            fix=in_words(
+            fix=restarts_engine_in_words(
                 "journalctl -u docker.service, correct the error, then systemctl reset-failed "
-                "docker.service; systemctl restart docker.service",
-                "restarts",
-                stops_engine=True,
+                "docker.service; systemctl restart docker.service"
             ),
         )
     if state.unit.active == "activating":
@@ -653,7 +651,7 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
 
 
 def _block_on_other_engine(error: OtherEngineError) -> Plan:
-    return block(error.cause, fix=in_words(error.fix, "restarts", stops_engine=True))
+    return block(error.cause, fix=restarts_engine_in_words(error.fix))
 
 
 def _block_if_too_old(state: EngineState) -> Plan | None:
@@ -768,11 +766,9 @@ def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
         return block(
             f"data-root is {data_root} in {paths.SPEC}, and that directory has the Swarm "
             "membership of a node, which may be another machine",
-            fix=in_words(
+            fix=restarts_engine_in_words(
                 f"if it is this machine's, set data-root in {paths.DAEMON_JSON} and restart "
-                f"docker.service; if not, move {data_root / 'swarm'} away",
-                "restarts",
-                stops_engine=True,
+                f"docker.service; if not, move {data_root / 'swarm'} away"
             ),
         )
     return None

@@ -36,7 +36,7 @@ from nodeagent.machine.swarm import raft_snapshots
 from nodeagent.machine.swarm.nodes import DAMAGED_COPY_LABEL, SwarmNode
 from nodeagent.shared import state_transfer, swarm_nodes
 from nodeagent.shared.backups.restore_advice import directory_name
-from nodeagent.shared.fixes import in_words
+from nodeagent.shared.fixes import in_words, restarts_engine_in_words
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.recovery_records import REJOIN_COMMAND, laptop_command
 from nodeagent.spec.spec import NodeSpec
@@ -194,9 +194,9 @@ def _plan_without_leader(spec: NodeSpec, swarm: SwarmInfo, problem: str) -> Plan
         )
     problem += f": {swarm.error}"
     if spec.servers == 1:
-        return block(problem, fix=in_words(_restore_advice(spec), "restarts", stops_engine=True))
+        return block(problem, fix=restarts_engine_in_words(_restore_advice(spec)))
     fix = f"if the other managers have a quorum: {REJOIN_COMMAND}; otherwise, {recover}"
-    return block(problem, fix=in_words(fix, "restarts", stops_engine=True), code="recovery-advised")
+    return block(problem, fix=restarts_engine_in_words(fix), code="recovery-advised")
 
 
 def _block_demotion(

@@ -29,7 +29,7 @@ from nodeagent.core.control_characters import shell_command
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import DiskMount
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.fixes import in_words
+from nodeagent.shared.fixes import in_words, restarts_engine_in_words
 
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CONTAINERD_ROOT = Path("/var/lib/containerd")  # where Engine 29 keeps images and layers
@@ -175,10 +175,8 @@ def check_missing_disks(state: DisksState) -> Plan | None:
             return block(
                 f"this node's data was on {disk.disk}; now {current.disk} is mounted at "
                 f"{current.mount_point}, and has none of it",
-                fix=in_words(
-                    f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}",
-                    "restarts",
-                    stops_engine=True,
+                fix=restarts_engine_in_words(
+                    f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}"
                 ),
             )
     return None

@@ -54,7 +54,7 @@ from nodeagent.core.quantities import DAY_S, majority
 from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.fixes import in_words, loses_data, safe
+from nodeagent.shared.fixes import in_words, loses_data, restarts_engine_in_words, safe
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.recovery_records import REJOIN_COMMAND, RecoveryTask, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
@@ -249,9 +249,7 @@ def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo
     if swarm.state == "locked":
         return block(problem, fix=safe("docker swarm unlock"), code="swarm-locked")
     if swarm.state == "error":
-        return block(
-            problem, fix=in_words(_fix_for_failed_start(spec), "restarts", stops_engine=True)
-        )
+        return block(problem, fix=restarts_engine_in_words(_fix_for_failed_start(spec)))
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
@@ -507,19 +505,15 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
     if not managers and state.has_set_aside_swarm:
         return block(
             f"Swarm {record.swarm_id} has no manager, and its state is in {paths.RECOVERY_COPIES}",
-            fix=in_words(
-                f"on your computer: {laptop_command(spec.cluster)}", "restarts", stops_engine=True
-            ),
+            fix=restarts_engine_in_words(f"on your computer: {laptop_command(spec.cluster)}"),
             code="recovery-advised",
         )
     if not managers and state.has_left_state_behind:
         return block(
             f"Swarm {record.swarm_id} has no manager: the Engine has a new data-root, and its "
             f"state is still in {paths.DEFAULT_DATA_ROOT}",
-            fix=in_words(
-                f"set data-root back to {paths.DEFAULT_DATA_ROOT}; then {_RESTART_ENGINE}",
-                "restarts",
-                stops_engine=True,
+            fix=restarts_engine_in_words(
+                f"set data-root back to {paths.DEFAULT_DATA_ROOT}; then {_RESTART_ENGINE}"
             ),
         )
     if not managers and spec.servers == 1:
@@ -668,11 +662,9 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
     return block(
         f"this manager's certificate has expired, and {paths.RENEWAL_UNIT} could not renew it: "
         f"{swarm.error}",
-        fix=in_words(
+        fix=restarts_engine_in_words(
             f"if the other managers have a quorum: {REJOIN_COMMAND}; "
-            f"otherwise, on your computer: {laptop_command(spec.cluster)}",
-            "restarts",
-            stops_engine=True,
+            f"otherwise, on your computer: {laptop_command(spec.cluster)}"
         ),
         code="recovery-advised",
     )
