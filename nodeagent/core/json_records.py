@@ -52,6 +52,16 @@ def parse(record_type: type[Record], text: str | bytes | None) -> Record | None:
         return None
 
 
+def parse_complete(record_type: type[Record], text: str) -> Record | None:
+    """Like `parse`, but even a field that has a default must be present."""
+    try:
+        data = json_text.parse(text)
+        record = from_json(record_type, data)
+    except ValueError:
+        return None
+    return record if to_json(record).keys() <= data.keys() else None
+
+
 def load(record_type: type[Record], text: str | bytes) -> Record:
     """Return the record in a text; raises ValueError, which says what is wrong with it."""
     return from_json(record_type, json_text.parse(text))

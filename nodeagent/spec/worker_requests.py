@@ -10,7 +10,7 @@ import hashlib
 import re
 from typing import TypeVar
 
-from nodeagent.core import json_records, json_text
+from nodeagent.core import json_records
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
@@ -93,9 +93,4 @@ def _parse_complete(request_type: type[AnyRequest], text: str | None) -> AnyRequ
     """
     if not text or len(text) > _MAX_CHARACTERS:
         return None
-    try:
-        data = json_text.parse(text)
-        request = json_records.from_json(request_type, data)
-    except ValueError:
-        return None
-    return request if json_records.to_json(request).keys() <= data.keys() else None
+    return json_records.parse_complete(request_type, text)

@@ -565,13 +565,6 @@ def skips_too_many_versions(
 # -- Hangs and outdated keys
 
 
-def restart_consul(spec: NodeSpec, reason: str) -> Change:
-    """Return the change that restarts this node's Consul, in its container or its unit."""
-    if spec.consul.runtime == "container":
-        return RestartContainer(CONTAINER, reason)
-    return RestartUnit(paths.CONSUL_UNIT, reason)
-
-
 def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
     minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
@@ -586,7 +579,7 @@ def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
         waiting = wait(awaited, private=f": {reason}")
         grace_s = OUTDATED_KEYS_GRACE_S
     is_ours = state.unit.is_active
-    restart = restart_consul(spec, reason)
+    restart = consul_config.restart_consul(spec, reason)
     if state.hang == SYSTEM_ENGINE:
         restart = RestartUnit(paths.SYSTEM_ENGINE_UNIT, reason)
     elif spec.consul.runtime == "container":

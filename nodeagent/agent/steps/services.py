@@ -17,7 +17,7 @@ from nodeagent.agent.converge.cluster_changes import DeregisterService, Register
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import mtu, swarm_mode
-from nodeagent.agent.steps.consul import restart_consul
+from nodeagent.agent.steps.consul_config import restart_consul
 from nodeagent.agent.steps.deferred import ADOPTED_META_KEY
 from nodeagent.agent.steps.secrets import TokensFile
 from nodeagent.core import json_records, paths, port_numbers

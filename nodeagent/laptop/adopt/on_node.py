@@ -20,6 +20,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.ssh.remote_programs import (
+    SUCCESS,
     has_ufw,
     list_interfaces,
     listening_ports,
@@ -27,8 +28,6 @@ from nodeagent.machine.ssh.remote_programs import (
     run_nodeagent,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
-
-_DONE = RemoteResult(0, "", "")
 
 
 @frozen_dataclass
@@ -109,7 +108,7 @@ def apply_options() -> RemoteResult:
 
 
 def restore_options() -> RemoteResult:
-    return run_nodeagent(("adopt", "--as-found")) if paths.IDENTITY.exists() else _DONE
+    return run_nodeagent(("adopt", "--as-found")) if paths.IDENTITY.exists() else SUCCESS
 
 
 def undo_installation() -> RemoteResult:
@@ -120,7 +119,7 @@ def undo_installation() -> RemoteResult:
     for path in (paths.CLOUD_INIT_SCRIPT, paths.PROGRAM, paths.ADOPTED):
         files.remove_tree(path)
     files.remove_if_empty(paths.STATE)
-    return _DONE
+    return SUCCESS
 
 
 def remove_upload() -> None:

@@ -94,13 +94,8 @@ class DrainRequest:
     @classmethod
     def parse(cls, text: str) -> DrainRequest | None:
         """Parse the output of `dump`; None for any other text, or if a key is missing."""
-        try:
-            data = json_text.parse(text)
-            request = json_records.from_json(cls, data)
-        except ValueError:
-            return None
-        has_all_keys = data.keys() >= json_records.to_json(request).keys()
-        if not has_all_keys or not re.fullmatch("[0-9]{1,20}", request.id):
+        request = json_records.parse_complete(cls, text)
+        if request is None or not re.fullmatch("[0-9]{1,20}", request.id):
             return None
         if request.reason not in (MANUAL, LEAVE, OPTIONS, *SHUTDOWN_REASONS):
             return None
