@@ -46,15 +46,10 @@ class DirectSession(requests.Session):
             return super().send(request, **options)
 
     def get_limited(
-        self,
-        url: str,
-        *,
-        timeout_s: float,
-        max_bytes: int,
-        headers: Mapping[str, str] | None = None,
+        self, url: str, *, timeout_s: float, max_bytes: int
     ) -> tuple[requests.Response, bytes]:
         """Send a GET request; return the response, and at most `max_bytes` of its body."""
-        response = self.get(url, headers=dict(headers or {}), timeout=timeout_s, stream=True)
+        response = self.get(url, timeout=timeout_s, stream=True)
         with response, unwrapped_errors():
             return response, response.raw.read(max_bytes)
 

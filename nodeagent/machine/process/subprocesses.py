@@ -12,8 +12,7 @@ import os
 import signal
 import subprocess
 import threading
-from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Sequence
 
 from nodeagent.core import paths
 from nodeagent.core.errors import CommandTimeout, HostError, as_host_error
@@ -60,12 +59,7 @@ def run(*command: str, timeout_s: float = TIMEOUT_S, input_text: str = "") -> st
 
 
 def run_to_end(
-    name: str,
-    command: Sequence[str],
-    timeout_s: float,
-    *,
-    environment: Mapping[str, str] | None = None,
-    directory: Path | None = None,
+    name: str, command: Sequence[str], timeout_s: float
 ) -> subprocess.CompletedProcess[str]:
     """Run a program and let the caller check its exit code; `name` is its name in errors.
 
@@ -79,8 +73,6 @@ def run_to_end(
             stderr=subprocess.PIPE,
             encoding="utf-8",
             errors="replace",
-            env=environment,
-            cwd=directory,
             start_new_session=True,
         )
     with process:

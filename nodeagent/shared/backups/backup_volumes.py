@@ -94,9 +94,9 @@ def named_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED)
     return [name for name in dict.fromkeys(sources) if "{{" not in name]
 
 
-def single_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
+def single_volumes(service: SwarmService) -> list[str]:
     """Return the named volumes of a service that has its data on one node."""
-    return named_volumes(service, shared) if is_single(service) else []
+    return named_volumes(service) if is_single(service) else []
 
 
 def mounts(service: SwarmService, volume: str) -> bool:
