@@ -12,14 +12,6 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy import on_node
-from nodeagent.laptop.deploy.on_node import (
-    EngineFacts,
-    LabelUpdate,
-    ObjectRequest,
-    RegistryAnswer,
-    SendResult,
-    ServiceRequest,
-)
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh.cluster import RemoteCluster, RemoteCommandFailed, run_command
@@ -27,12 +19,6 @@ from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.parallel import CHANGE_TIMEOUT_S, COMMAND_TIMEOUT_S
 from nodeagent.laptop.volumes import volumes
 from nodeagent.machine.docker import data_on_node
-from nodeagent.machine.docker.data_on_node import (
-    AnonymousVolume,
-    ImageRequest,
-    Listings,
-    NodeImages,
-)
 from nodeagent.machine.docker.responses import parse_log_lines
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, ResolvedPath
 from nodeagent.machine.ssh.remote_node import RemoteNode
@@ -55,7 +41,7 @@ SEND_TIMEOUT_S = 900.0
 
 
 @frozen_dataclass
-class NodeListings(Listings):
+class NodeListings(data_on_node.Listings):
     """A node's volumes and containers, and what follows from them."""
 
     @cached_property
@@ -133,12 +119,12 @@ class DeployTarget:
     def examine_images(
         self,
         nodes: Collection[SwarmNode],
-        requests: Mapping[str, Mapping[str, ImageRequest]],
+        requests: Mapping[str, Mapping[str, data_on_node.ImageRequest]],
         timeout_s: float,
-    ) -> dict[str, NodeImages]:
+    ) -> dict[str, data_on_node.NodeImages]:
         """Like `list_nodes`. The requests are by the node's name, and then by the service's."""
 
-        def examine(node: RemoteNode) -> NodeImages:
+        def examine(node: RemoteNode) -> data_on_node.NodeImages:
             return node.call(data_on_node.examine_images, requests[node.name])
 
         return self._read_each(nodes, examine, max(timeout_s, COMMAND_TIMEOUT_S))
@@ -147,7 +133,7 @@ class DeployTarget:
         """Like `list_nodes`."""
         return self._read_each(nodes, lambda node: node.call(on_node.taken_ports))
 
-    def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, RegistryAnswer]:
+    def ask_registries(self, logins: Mapping[str, str]) -> Mapping[str, on_node.RegistryAnswer]:
         return self._manager.call(on_node.ask_registries, logins)
 
     def unlisted(self, nodes: Sequence[SwarmNode]) -> list[SwarmNode]:
@@ -156,7 +142,7 @@ class DeployTarget:
     def login_ports(self) -> set[int]:
         return {each.login.port for each in self.cluster.machines if each.login.port}
 
-    def read_engine(self, network_ids: Sequence[str]) -> EngineFacts:
+    def read_engine(self, network_ids: Sequence[str]) -> on_node.EngineFacts:
         return self._manager.call(on_node.engine_facts, network_ids)
 
     def read_releases(self, stack: str) -> Sequence[JsonObject]:
@@ -168,10 +154,12 @@ class DeployTarget:
             return parse_log_lines(self._manager.call(on_node.task_log, task_id, LOG_LINES))
         return ""
 
-    def label_nodes(self, updates: Sequence[LabelUpdate]) -> SendResult:
+    def label_nodes(self, updates: Sequence[on_node.LabelUpdate]) -> on_node.SendResult:
         return self._manager.call(on_node.label_nodes, updates)
 
-    def remove(self, kind: str, names: Sequence[str], node: SwarmNode | None = None) -> SendResult:
+    def remove(
+        self, kind: str, names: Sequence[str], node: SwarmNode | None = None
+    ) -> on_node.SendResult:
         """Remove the first few, through the manager or a node that `list_nodes` has reached."""
         remote = self._node(node, CHANGE_TIMEOUT_S) if node else self._manager
         return remote.call(on_node.remove, kind, names)
@@ -182,11 +170,15 @@ class DeployTarget:
     def make_directories(self, node: SwarmNode, paths: Collection[str]) -> None:
         self._to_prepare(node).call(data_on_node.make_directories, list(paths))
 
-    def hold_volume(self, node: SwarmNode, volume: AnonymousVolume) -> None:
+    def hold_volume(self, node: SwarmNode, volume: data_on_node.AnonymousVolume) -> None:
         self._to_prepare(node).call(data_on_node.hold, volume)
 
     def carry_volume(
-        self, node: SwarmNode, volume: AnonymousVolume, name: str, labels: Mapping[str, str]
+        self,
+        node: SwarmNode,
+        volume: data_on_node.AnonymousVolume,
+        name: str,
+        labels: Mapping[str, str],
     ) -> None:
         self._to_prepare(node).call(data_on_node.carry, volume.volume, name, labels)
 
@@ -203,8 +195,8 @@ class DeployTarget:
         return before, backup.read_listing(self.cluster)[1], has_succeeded
 
     def send(
-        self, objects: Sequence[ObjectRequest], services: Sequence[ServiceRequest]
-    ) -> SendResult:
+        self, objects: Sequence[on_node.ObjectRequest], services: Sequence[on_node.ServiceRequest]
+    ) -> on_node.SendResult:
         manager = replace(self._manager, timeout_s=SEND_TIMEOUT_S)
         return manager.call(on_node.send, objects, services)
 
