@@ -32,9 +32,9 @@ stops = partial(Fix, risk="stops")
 loses_data = partial(Fix, risk="loses-data")
 
 
-def in_words(sentence: str, risk: Risk = "unknown", *, stops_engine: bool = False) -> Fix:
+def in_words(sentence: str, risk: Risk = "unknown") -> Fix:
     """Return advice that is to be read, and cannot be pasted."""
-    return Fix(sentence, risk, stops_engine=stops_engine, form="prose")
+    return Fix(sentence, risk, form="prose")
 
 
 def restarts_engine_in_words(sentence: str) -> Fix:
