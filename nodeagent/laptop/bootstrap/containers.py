@@ -48,7 +48,7 @@ def check_firewalls(
     if failures:
         heading = "nothing was installed, because containers would not work:"
         on_purpose = f"If that is intended, add {FIREWALL_CHECK.id} to diagnose.mute instead."
-        raise RefusedError(f"{_describe(heading, targets, failures)}\n{on_purpose}")
+        raise RefusedError([*_describe(heading, targets, failures), on_purpose])
 
 
 def check_self_tests(shell: CheckedShell, targets: Sequence[Target]) -> None:
