@@ -81,23 +81,20 @@ def from_json(record_type: type[Record], data: object) -> Record:
 
 def dump(record: object) -> str:
     """Return a record as JSON on one line, with its fields in their order."""
-    return json.dumps(to_json(record))
+    return json.dumps(record, default=_one_level)
 
 
 def to_json(value: object) -> Any:
     """Return a record, or a value in one, as the dictionaries and lists that `json` takes."""
-    if value is None or type(value) in (str, int, bool):  # most values, so it comes first
-        return value
-    if dataclasses.is_dataclass(value):
-        fields = _fields(cast(type, type(value)))
-        return {field.key: to_json(getattr(value, field.name)) for field in fields}
-    if isinstance(value, Mapping):
-        return {key: to_json(item) for key, item in value.items()}
-    if isinstance(value, (tuple, list)):
-        return [to_json(item) for item in value]
+    return json.loads(dump(value))  # noqa: TID251  it is our own text
+
+
+def _one_level(value: Any) -> object:
     if isinstance(value, bytes):
         return binascii.b2a_base64(value, newline=False).decode()
-    return value
+    if isinstance(value, Mapping):
+        return dict(value)
+    return {field.key: getattr(value, field.name) for field in _fields(cast(type, type(value)))}
 
 
 @functools.cache

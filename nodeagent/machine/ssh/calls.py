@@ -9,7 +9,6 @@ a failure by raising OSError or HostError.
 from __future__ import annotations
 
 import inspect
-import json
 import os
 import select
 import sys
@@ -39,7 +38,7 @@ def answer(function: Callable[..., object], arguments: Sequence[object]) -> int:
     try:
         result = function(**parse_arguments(function, arguments))
         for item in result if isinstance(result, Iterator) else [result]:
-            print(json.dumps(json_records.to_json(item)), flush=True)
+            print(json_records.dump(item), flush=True)
     except (OSError, HostError) as error:
         print(getattr(error, "cause", error), file=sys.stderr, flush=True)
         return 1
