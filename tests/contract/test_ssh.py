@@ -28,6 +28,7 @@ from nodeagent.machine.ssh import client as ssh_client
 from nodeagent.machine.ssh import connections, remote_node
 from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.client import HostKeyMismatch, SshClient
+from nodeagent.machine.ssh.pipes import PipedProgram
 from nodeagent.machine.ssh.remote_node import CallFailed, OldPython, RemoteNode
 from nodeagent.machine.ssh.remote_programs import become
 from tests import programs
@@ -362,10 +363,30 @@ def test_calls_share_a_session_and_nothing_else(node):
 
 def test_a_call_runs_once_when_its_session_ends(owner, node):
     os.kill(node.call(called.session_and_variable)[0], signal.SIGKILL)
+    [session] = node.shell._connection(HERE)._idle
+    wait_until(lambda: not session.is_usable, 30, "ssh to exit")
     assert node.call(called.count, f"{owner.home}/count") == 1
     with pytest.raises(LoginError):
         node.call(called.count, f"{owner.home}/count", ends_session=True)
     assert (owner.home / "count").read_text() == "xx"
+
+
+def test_a_call_is_not_sent_again_if_its_confirmation_is_lost(owner, node, monkeypatch):
+    count, send = owner.home / "count", PipedProgram.send
+    node.call(called.session_and_variable)
+
+    def send_and_disconnect(ssh, data):
+        monkeypatch.setattr(PipedProgram, "send", send)
+        ssh._input.write(data)
+        wait_until(count.exists, 30, "the call to run")
+        ssh._process.terminate()
+        ssh._process.wait()
+        ssh._process.stdout.read()
+
+    monkeypatch.setattr(PipedProgram, "send", send_and_disconnect)
+    with pytest.raises(HostError):
+        node.call(called.count, str(count))
+    assert count.read_text() == "x"
 
 
 def test_a_module_is_sent_only_if_the_machine_has_no_copy(owner, node):

@@ -220,16 +220,15 @@ class SshClient:
     ) -> tuple[Interpreter, bool]:
         """Return the session of a call, and whether it has started."""
         connection = self._connection(machine)
-        is_unconfirmed = connection.is_unconfirmed
-        silence_s = connections.MAX_SILENCE_S
-        start_deadline = time.monotonic() + silence_s if is_unconfirmed else deadline
+        start_deadline = deadline
+        if connection.is_unconfirmed:
+            start_deadline = time.monotonic() + connections.MAX_SILENCE_S
         python = connection.take_interpreter() or self._new_interpreter(machine)
         try:
             with _closed_on_error(python):
                 has_started = python.start(call, deadline, start_deadline, is_stream=is_stream)
-        except NotStartedError:
-            if is_unconfirmed:
-                connection.abandon()
+        except NotStartedError:  # a connection's first call only reads, so it can be repeated
+            connection.abandon()
             python = self._new_interpreter(machine)
             with _closed_on_error(python):
                 has_started = python.start(call, deadline, deadline, is_stream=is_stream)

@@ -37,18 +37,17 @@ class Interpreter:
     def __init__(self, ssh_command: list[str]) -> None:
         self.ssh = PipedProgram(ssh_command)
         self._mark = b""
-        self._has_answered = False
         self._used_at = time.time()  # unlike the monotonic clock, it counts a suspension
 
     @property
     def is_usable(self) -> bool:
-        return self.ssh.close.alive and abs(time.time() - self._used_at) < MAX_IDLE_S
+        return self.ssh.is_running and abs(time.time() - self._used_at) < MAX_IDLE_S
 
     def start(self, call: Call, deadline: float, start_deadline: float, *, is_stream: bool) -> bool:
-        """Start a call; return False if the session cannot be opened, and `ssh` has the reason.
+        """Start a call; return False if the session has ended, and `ssh` has the reason.
 
-        Raises NotStartedError if the machine is silent until an earlier `start_deadline`, or if the
-        session has ended since the last call. Otherwise raises as `PipedProgram.wait` does.
+        The call may have run even then, so it must not be sent again. Raises NotStartedError if the
+        machine is silent until an earlier `start_deadline`, and otherwise as `PipedProgram.wait`.
         """
         modules = modules_for(call.function.__module__)
         request = {
@@ -78,7 +77,7 @@ class Interpreter:
         result = self.ssh.result(int(code) if code.isdigit() else 1)
         for stream in streams:
             stream.clear()
-        self._has_answered, self._used_at = True, time.time()
+        self._used_at = time.time()
         return result
 
     def _send(
@@ -97,8 +96,6 @@ class Interpreter:
                 raise NotStartedError from None
             raise
         found = search()
-        if found is None and self._has_answered:
-            raise NotStartedError
         if found is None:
             return None
         missing = found[1].decode("utf-8", "replace").split()

@@ -45,6 +45,10 @@ class PipedProgram:
         self._is_last_input = False
 
     @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    @property
     def uses_scarce_files(self) -> bool:
         """Whether over a quarter of the allowed files were open when it started.
 
