@@ -34,7 +34,7 @@ def reset_keeping_downloads() -> RemoteResult:
             files.write(part, "", 0o600)
             releases = paths.RELEASES.glob("*.pyz")
             _run("tar", "-cPf", part, "--ignore-failed-read", paths.IMAGES, *releases)
-            files.move(part, kept)
+            _run("mv", part, kept)
     result = run_nodeagent(("reset", "--force", "--drop-secrets", "--yes"))
     if result.exit_code == 0:
         with contextlib.suppress(HostError):

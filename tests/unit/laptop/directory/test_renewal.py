@@ -76,5 +76,7 @@ def test_a_key_that_cannot_be_taken_from_a_machine_needs_a_copy(
 def test_whatever_deletes_keys_over_ssh_saves_them() -> None:
     for file in Path(paths.__file__).parents[1].rglob("*.py"):
         text = file.read_text("utf-8")
-        if re.search(r'LAUNCHER} reset --drop|"reset", "--drop|on_node\.undo_installation', text):
-            assert "save_before_reset(" in text or file.match("adopt/on_node.py"), file
+        if re.search(r"on_node\.(undo_installation|remove_nodeagent)", text):
+            assert "save_before_reset(" in text, file
+        elif '"reset", "--drop' in text:  # these define the two functions
+            assert file.match("adopt/on_node.py") or file.match("maintenance_on_node.py"), file

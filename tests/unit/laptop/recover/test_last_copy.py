@@ -28,6 +28,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
     new_copies_directory,
 )
 from nodeagent.core import paths
+from nodeagent.core.advice import as_text
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import backup_names
@@ -238,7 +239,7 @@ class Owner:
         except (RefusedError, HostError) as error:
             lines.append(str(error))
         self.assert_nothing_is_lost()
-        return "\n".join(lines)
+        return "\n".join(map(as_text, lines))
 
     def _recover(self, machine: Machine, command: str, say: recover.Say) -> None:
         gone = tuple(re.findall(r"--gone (\S+)", command))
