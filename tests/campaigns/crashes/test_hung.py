@@ -14,6 +14,7 @@ import yaml
 
 from nodeagent.agent.steps.consul import HANG_GRACE_S
 from nodeagent.core import paths
+from tests.journeys.machine_life.test_2_changes import checks, started
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid, restarts
 from tests.lab.rig import images
@@ -265,12 +266,6 @@ def test_a_daemon_of_ours_that_hangs_for_good_is_started_anew(
         print(f"\nstarted anew: Consul after {consul_s:.0f} s, the System Engine {system_s:.0f} s")
 
 
-def checks(server: Machine, node: str) -> dict[str, dict[str, str]]:
-    """A node's checks as Consul has them, by the service's name."""
-    found = json.loads(cluster.ask_consul(server, f"health/node/{node}"))
-    return {each["ServiceName"]: each for each in found}
-
-
 Membership = tuple[tuple[int, ...], int, tuple[str, ...]]
 
 
@@ -296,10 +291,6 @@ def container(lab: Lab, four: list[Machine]) -> Iterator[str]:
     run = "docker run -d --restart always --name owners"
     yield worker.sh(f"{run} {cluster.BOX_IMAGE} sleep 1000000").strip()
     worker.run("docker", "rm", "-f", "owners")
-
-
-def started(worker: Machine) -> str:
-    return worker.sh("docker inspect -f '{{.Id}} {{.State.StartedAt}}' owners").strip()
 
 
 @pytest.mark.usefixtures("container")

@@ -12,6 +12,7 @@ from tests.lab.faults.trials import Pair
 from tests.lab.observers.diagnosis import record_baseline
 from tests.lab.rig import images
 from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import volumes
 from tests.lab.standins import registry
 
 #: The tests remove their services with Docker's client. After a backup, `diagnose` would miss them.
@@ -36,3 +37,11 @@ def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         for machine in machines:
             record_baseline(machine)
         yield Pair(*machines)
+
+
+@pytest.fixture(scope="module")
+def owner(lab, tmp_path_factory):
+    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
+        made.rent({"server1": 11, "worker1": 21})
+        made.laptop.must("nodeagent bootstrap demo machines.txt --servers server1 --open")
+        yield made

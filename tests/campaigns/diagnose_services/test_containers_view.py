@@ -42,14 +42,6 @@ while True:
 """
 
 
-@pytest.fixture(scope="module")
-def owner(lab, tmp_path_factory):
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --servers server1 --open")
-        yield made
-
-
 @pytest.fixture
 def pair(owner: volumes.Owner) -> Iterator[Pair]:
     """The cluster, whose services and containers are removed after each test."""

@@ -17,7 +17,6 @@ from tests.lab.faults.trials import Pair, follow, server, worker
 from tests.lab.faults.trials.pending_tasks import CREATE
 from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
 from tests.lab.rig.host import LabError, Waiting, wait_until
-from tests.lab.scenarios import volumes
 
 LISTEN = "echo up >/tmp/index.html; exec httpd -f -p 80 -h /tmp"
 APP = shlex.quote(
@@ -32,14 +31,6 @@ START_DB = worker(
 )
 APP_ANSWERS = server("curl -sf -m 5 $WORKER_ADDRESS:8080")
 ON = "node.role=="
-
-
-@pytest.fixture(scope="module")
-def owner(lab, tmp_path_factory):
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --servers server1 --open")
-        yield made
 
 
 @pytest.fixture(scope="module")

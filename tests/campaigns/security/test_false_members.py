@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.core.errors import Secret
-from nodeagent.spec import cluster_secrets
 from nodeagent.spec.worker_requests import ADMITTED
 from tests.lab.clusters import cluster
 from tests.lab.observers.secret_searches import (
@@ -36,6 +34,8 @@ from tests.lab.scenarios.stolen_keys import (
     Loot,
     catalogued,
     consuls_words,
+    granted,
+    is_known,
     search_worker,
     wait_said,
 )
@@ -64,15 +64,6 @@ def forget(servers: Sequence[Machine], node: str) -> None:
     """Leave nothing of a node that a test has made up."""
     drop(servers[0], node)
     wait_forgotten(servers, node)
-
-
-def is_known(asked: Machine, token: str) -> bool:
-    return ask(asked, "GET", "acl/token/self", token=token).status == 200
-
-
-def granted(node: str, made_up: str) -> str:
-    """The token that a node has once its request is granted."""
-    return cluster_secrets.node_token(Secret(made_up), node).reveal()
 
 
 def wait_member(server: Machine, name: str, address: str = STRANGER) -> None:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import base64
 import uuid
 
-from nodeagent.core.errors import Secret
-from nodeagent.spec import cluster_secrets
 from tests.lab.observers.secret_searches import (
     MANAGER_TOKEN,
     PREFIX,
@@ -25,7 +23,7 @@ from tests.lab.observers.secret_searches import (
     store,
 )
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios.stolen_keys import Loot, catalogued
+from tests.lab.scenarios.stolen_keys import Loot, catalogued, granted, is_known
 
 
 def kv_reads(key: str) -> list[Call]:
@@ -144,15 +142,6 @@ def test_a_worker_registers_no_server_and_no_manager(four: list[Machine], loot: 
         gone = {"Node": "server1", "ServiceID": "false:docker-engine"}
         ask(worker, "PUT", "catalog/deregister", gone, token=loot.own)
     assert ("server1", "10.10.0.11", 666) not in catalogued(server, "docker-engine")
-
-
-def is_known(asked: Machine, token: str) -> bool:
-    return ask(asked, "GET", "acl/token/self", token=token).status == 200
-
-
-def granted(node: str, made_up: str) -> str:
-    """The token that a node has once its request is granted."""
-    return cluster_secrets.node_token(Secret(made_up), node).reveal()
 
 
 def test_a_worker_gets_no_token_in_anothers_name(four: list[Machine], loot: Loot) -> None:

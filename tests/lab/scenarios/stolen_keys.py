@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.pki.local_pki import LocalPki
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.worker_requests import TokenRequest, request_id
 from tests.lab.clusters import cluster
 from tests.lab.observers.secret_searches import PREFIX, TOKENS, UUID, as_server, ask, store
@@ -109,3 +110,12 @@ def search_worker(worker: Machine) -> Loot:
     assert {enrolment, own, shown["recovery"]} <= found, "the search finds what is there"
     authority, tokens = given["authorities"][-1], tuple(sorted(found))
     return Loot(worker, tokens, own, enrolment, given["generation"], authority, LocalPki())
+
+
+def is_known(asked: Machine, token: str) -> bool:
+    return ask(asked, "GET", "acl/token/self", token=token).status == 200
+
+
+def granted(node: str, made_up: str) -> str:
+    """The token that a node has once its request is granted."""
+    return cluster_secrets.node_token(Secret(made_up), node).reveal()

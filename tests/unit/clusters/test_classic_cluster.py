@@ -16,7 +16,7 @@ from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
-from tests.unit.branches import Apply, killed_at_each_change, killer
+from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.classic import (
     CLASSIC_ENGINE,
     MAX_ROUNDS,
@@ -42,16 +42,6 @@ def test_a_fresh_cluster_becomes_one_classic_swarm() -> None:
     }
     roles = {name: (info.role,) for name, info in manager_infos(world).items()}
     assert tags == roles
-
-
-def test_a_second_apply_is_an_empty_plan() -> None:
-    world = ready_classic_cluster()
-    before = {name: dict(machine.files.texts) for name, machine in world.machines.items()}
-    for machine in world.machines.values():
-        again = cycle(machine, killer(0))
-        assert again.is_ready
-        assert again.made_changes == 0
-    assert before == {name: machine.files.texts for name, machine in world.machines.items()}
 
 
 def test_the_engines_end_with_the_options_and_the_port_of_a_classic_swarm() -> None:

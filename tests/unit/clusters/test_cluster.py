@@ -12,6 +12,7 @@ from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from tests.unit.branches import Apply, Branch, Killed, in_branches, killed_at_each_change, killer
+from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import (
     MAX_ROUNDS,
     assert_one_swarm,
@@ -92,8 +93,9 @@ def test_a_swarm_by_hand_is_taken_over_whoever_is_killed_whenever() -> None:
     assert killed_at_each_change(scenario) > 0
 
 
-def test_a_second_apply_is_an_empty_plan() -> None:
-    world = ready_cluster()
+@pytest.mark.parametrize("ready", [ready_cluster, ready_classic_cluster], ids=["native", "classic"])
+def test_a_second_apply_is_an_empty_plan(ready) -> None:
+    world = ready()
     before = {name: dict(machine.files.texts) for name, machine in world.machines.items()}
     for machine in world.machines.values():
         again = cycle(machine, killer(0))

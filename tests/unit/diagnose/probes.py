@@ -175,3 +175,21 @@ class FakeProbes:
 
     def is_root(self) -> bool:
         return self.runs_as_root
+
+
+RUNS = {
+    "LoadState": "loaded",
+    "ActiveState": "active",
+    "Result": "success",
+    "NRestarts": "0",
+}
+
+
+def shown(**units: dict[str, str]) -> dict[tuple[str, ...], str]:
+    """What `systemctl show` prints of these services, as a command of FakeProbes."""
+    paragraphs = []
+    for name, properties in units.items():
+        lines = [f"Id={name}.service"]
+        lines += [f"{key}={value}" for key, value in properties.items()]
+        paragraphs.append("\n".join(lines))
+    return {("systemctl", "show"): "\n\n".join(paragraphs)}

@@ -6,25 +6,19 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.findings import Finding, Verdict
+from nodeagent.shared.findings import Finding
 from nodeagent.shared.swarm_listing import SwarmListing
 from nodeagent.shared.volumes.problems import label_command
-from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import alter
 from tests.unit.diagnose.cases.functional import out_of_service
 from tests.unit.diagnose.cases.swarm import certificate, state
 from tests.unit.diagnose.cases.units import step, with_
-from tests.unit.diagnose.test_diagnose import facts_of
-
-
-def verdict_of(changes: dict[str, Any]) -> Verdict:
-    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
+from tests.unit.diagnose.test_diagnose import verdict_with
 
 
 def finding_of(changes: dict[str, Any], check: str) -> Finding:
-    [finding] = [each.finding for each in verdict_of(changes).results if each.check.id == check]
+    [finding] = [each.finding for each in verdict_with(changes).results if each.check.id == check]
     assert finding is not None
     return finding
 
@@ -38,7 +32,7 @@ def test_recover_is_advised_for_a_swarm_without_managers_only_if_the_agent_does(
 def test_a_new_address_comes_before_the_split_that_it_causes() -> None:
     outside_raft = {"consul.agent": alter(peers=lambda _: ["10.9.9.9:8300"])}
     assert "--rejoin" not in str(finding_of(outside_raft, "consul.split"))
-    verdict = verdict_of({**outside_raft, "swarm.files": with_(address="10.9.9.9")})
+    verdict = verdict_with({**outside_raft, "swarm.files": with_(address="10.9.9.9")})
     [cause] = [each for each in verdict.results if each.is_open]
     assert [str(fix) for fix in cause.finding.fix] == ["nodeagent recover demo  # on your computer"]
 
@@ -61,7 +55,7 @@ def test_a_finding_passes_on_the_fix_of_the_step_that_it_explains(
 
 def test_each_blocked_step_is_reported_with_its_fix() -> None:
     steps = [{**step(name, "blocked", "stuck"), "fix": name} for name in ("ports", "updates")]
-    findings = [each.finding for each in verdict_of({"steps": steps}).results if each.is_open]
+    findings = [each.finding for each in verdict_with({"steps": steps}).results if each.is_open]
     assert [each.fix[0].command for each in findings if each] == ["ports", "updates"]
 
 
@@ -74,7 +68,7 @@ def test_a_server_reports_a_worker_that_was_promoted() -> None:
     changes = {
         "swarm.nodes": lambda nodes: [{**nodes[0], "role": "manager", "id": "id2"}, nodes[1]]
     }
-    results = verdict_of(changes).results
+    results = verdict_with(changes).results
     fixes = [str(fix) for each in results if each.finding for fix in each.finding.fix]
     assert fixes == ["docker node demote id2  # on a server"]
 
@@ -84,7 +78,7 @@ def test_a_promoted_worker_is_a_fault_even_while_the_server_is_coming_up() -> No
         "swarm.nodes": lambda nodes: [{**nodes[0], "role": "manager"}, nodes[1]],
         "progress": {"is_coming_up": True, "waits_for": "the agent"},
     }
-    assert [each.check.id for each in verdict_of(changes).results if each.is_open] == [
+    assert [each.check.id for each in verdict_with(changes).results if each.is_open] == [
         "swarm.nodes"
     ]
 

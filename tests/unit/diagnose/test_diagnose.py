@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 
 from nodeagent.agent.role import ROLE_STEP
@@ -54,7 +55,6 @@ from tests.unit.diagnose.cases.units import STOPPED, S, step, stuck, unit
 from tests.unit.diagnose.probes import FakeProbes
 from tools import list_checks
 
-jsonschema: Any = importlib.import_module("jsonschema")  # it has no type stubs of its own
 GOLDEN = Path(__file__).parents[2] / "golden"
 SCHEMA = json.loads((GOLDEN.parents[1] / "docs/diagnose.schema.json").read_text("utf-8"))
 ALL: tuple[Case, ...] = tuple(
@@ -78,6 +78,10 @@ def facts_of(case: Case) -> Facts:
         else:
             facts.sources[source] = change(facts.sources[source]) if callable(change) else change
     return Facts.load(json.loads(json.dumps(facts.dump())))
+
+
+def verdict_with(changes: dict[str, Any]) -> Verdict:
+    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
 
 
 @functools.cache
@@ -499,7 +503,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
         return units | {paths.ENGINE_UNIT: units[paths.ENGINE_UNIT] | state}
 
     changes = {"units": failed, "units.logs": {paths.ENGINE_UNIT: [line]}}
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = verdict_with(changes).root_cause
     assert first.check.id == "unit.docker"
     assert drop_in not in first.finding.cause
     assert not any(fix.command.startswith("mv ") for fix in first.finding.fix)
@@ -513,7 +517,7 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
     log = consul["consul.log"]
     entries = [{**log["entries"][0], "text": keyring, "at": log["last"] - 40}, *log["entries"]]
     changes = {**consul, "consul.log": {**log, "entries": entries}}
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = verdict_with(changes).root_cause
     assert "PEM" in first.finding.cause, first.finding
 
 
@@ -671,7 +675,7 @@ def test_an_engine_that_apt_has_yet_to_install_is_waited_for(
         "units": unit("docker.service", LoadState="not-found", ActiveState="inactive"),
         "progress": {"is_coming_up": True, "waits_for": "apt", "is_installing": is_installing},
     }
-    assert diagnose.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert verdict_with(changes).outcome == outcome
 
 
 def test_every_step_has_a_layer() -> None:
@@ -708,7 +712,7 @@ def test_a_new_node_that_was_ready_does_not_wait_for_failed_servers(
     agent["self"] = {**agent["self"], "server": is_server}
     changes["status"] = plus(ready_s=ready_s)
     changes["progress"] = {"is_coming_up": True, "waits_for": "Consul's quorum"}
-    assert diagnose.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert verdict_with(changes).outcome == outcome
 
 
 @pytest.mark.parametrize(("third", "is_lost"), [("failed", True), ("alive", False)])

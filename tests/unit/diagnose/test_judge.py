@@ -9,26 +9,10 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.machine.probes.protocol import Stat
-from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.probes import RUNS, FakeProbes, shown
 from tests.unit.diagnose.read_source import read
 
 NOW = 1.7e9
-RUNS = {
-    "LoadState": "loaded",
-    "ActiveState": "active",
-    "Result": "success",
-    "NRestarts": "0",
-}
-
-
-def shown(**units: dict[str, str]) -> dict[tuple[str, ...], str]:
-    """What `systemctl show` prints of these services, as a command of FakeProbes."""
-    paragraphs = []
-    for name, properties in units.items():
-        lines = [f"Id={name}.service"]
-        lines += [f"{key}={value}" for key, value in properties.items()]
-        paragraphs.append("\n".join(lines))
-    return {("systemctl", "show"): "\n\n".join(paragraphs)}
 
 
 def progress(status: dict[str, Any], agent: dict[str, str] = RUNS) -> Any:

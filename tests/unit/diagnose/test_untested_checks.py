@@ -5,25 +5,20 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.facts import SOCKET, query_engine_if_up
 from nodeagent.diagnose.judge import judge
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.findings import Check, Fact, Facts, note, warning
 from nodeagent.shared.reports import diagnose_report
-from tests.unit.diagnose.cases import GONE, Case
+from tests.unit.diagnose.cases import GONE
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.read_source import read
-from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.diagnose.test_diagnose import verdict_with
 
 ENGINE_RUNS: dict[tuple[str, ...], str] = {
     ("systemctl", "show"): "Id=docker.service\nActiveState=active"
 }
-
-
-def verdict_with(changes):
-    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
 
 
 def statuses(check_id, changes):

@@ -89,8 +89,7 @@ class Cluster:
             query=self._query,
         )
         machine.clock.on_wait = lambda: None
-        this: Any = self
-        return replace(machine.host, files=Files(this, machine.files))
+        return replace(machine.host, files=Files(self, machine.files))
 
     def _update_service(self, seen, spec) -> str:
         if self.swarm.services.get(seen.name, {}).get("Version") == seen.data["Version"]:
@@ -110,20 +109,19 @@ class Cluster:
 
     def _use_stand_ins(self, monkeypatch) -> None:
         exchange = directories.exchange
-        this: Any = self
 
         def created(path):
             """The file system's clock is too coarse for a simulation, and not the machines'."""
             status = path.stat()
             key = (status.st_ino, real_created(path))
-            return births.setdefault(key, f"{int(this.server.clock.now())}.{next(this.numbers):09}")
+            return births.setdefault(key, f"{int(self.server.clock.now())}.{next(self.numbers):09}")
 
         births: dict[object, str] = {}
         real_created = directories.created
         monkeypatch.setattr(directories, "created", created)
-        answer_at_once(this, monkeypatch)
+        answer_at_once(self, monkeypatch)
         monkeypatch.setattr(repositories, "restic_for", Mock())
-        monkeypatch.setattr(storage, "repository_below", lambda _, name, __: Restic(this, name))
+        monkeypatch.setattr(storage, "repository_below", lambda _, name, __: Restic(self, name))
         monkeypatch.setattr(linux_files, "_fsync", lambda _path: None)
         monkeypatch.setattr(directories, "flush", lambda _path: None)
         monkeypatch.setattr(directories, "changes_since", lambda _top, _since: frozenset())

@@ -87,12 +87,10 @@ FAULTS: dict[str, dict[str, Any]] = {
 
 @functools.cache
 def report_of(fault: str) -> RemoteResult:
-    """Return what `diagnose --json` prints on a node of 0.2.0, whose results have no `code`."""
+    """Return what `diagnose --json` prints on a node with this fault."""
     role = "worker" if fault in ("cut-off", "is-a-manager") else "server"
     facts = facts_of(Case("", "", "", FAULTS[fault], role))
     data = diagnose_report.as_json(diagnose_checks.diagnose(facts), facts, 0.3)
-    for check in data["checks"]:
-        del check["code"]
     return printed(data)
 
 

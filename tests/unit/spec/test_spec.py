@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import json
 import random
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 import yaml
 
@@ -668,7 +668,6 @@ ONLY_OURS = [
 
 @functools.cache
 def schema_validator() -> Any:
-    jsonschema: Any = importlib.import_module("jsonschema")
     jsonschema.Draft202012Validator.check_schema(json_schema.json_schema())
     return jsonschema.Draft202012Validator(json_schema.json_schema())
 

@@ -15,7 +15,7 @@ SHRINKS_RUN = "mount -o remount,size=$(($(df -k --output=used /run | tail -1) + 
 WRITES_TO_RUN = "head -c 12m /dev/zero >>/run/ballast"
 
 
-def _task(service: str) -> str:
+def task(service: str) -> str:
     return f"$(docker ps -q --filter label=com.docker.swarm.service.name={service})"
 
 
@@ -28,20 +28,20 @@ TRIALS: tuple[Trial, ...] = (
         name="limits-tasks-of-a-service",
         answer="it has reached --limit-pids; raise it",
         make=(server(f"{SERVICE} --name limits-pids --limit-pids 12 $BOX {FORKS}"),),
-        symptom=server(f"docker logs {_task('limits-pids')} 2>&1 | grep -q fork"),
+        symptom=server(f"docker logs {task('limits-pids')} 2>&1 | grep -q fork"),
         service="limits-pids",
         words=("service limits-pids", "processes", "of 12"),
-        mended=server(f"[ $(docker top {_task('limits-pids')} | wc -l) -gt 20 ]"),
+        mended=server(f"[ $(docker top {task('limits-pids')} | wc -l) -gt 20 ]"),
         undo=(server("docker service rm limits-pids"),),
     ),
     Trial(
         name="limits-shm-of-a-service",
         answer="its /dev/shm is full; mount a larger one",
         make=(server(f"{SERVICE} --name limits-shm $BOX {FILLS_SHM}"),),
-        symptom=server(f"docker logs {_task('limits-shm')} 2>&1 | grep -q 'No space'"),
+        symptom=server(f"docker logs {task('limits-shm')} 2>&1 | grep -q 'No space'"),
         service="limits-shm",
         words=("/dev/shm of service limits-shm is full", "/dev/shm/big"),
-        mended=server(_has_shm_left(_task("limits-shm"))),
+        mended=server(_has_shm_left(task("limits-shm"))),
         undo=(server("docker service rm limits-shm"),),
     ),
     Trial(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.lab.faults.trials import Trial, server, worker
 from tests.lab.faults.trials.connections import CREATE, SERVE
-from tests.lab.faults.trials.limits import FILLS_SHM
+from tests.lab.faults.trials.limits import FILLS_SHM, task
 
 ON_WORKER = f"{CREATE} --constraint node.hostname==$WORKER"
 # As nginx does, it resolves the name once, and logs each failure with the address.
@@ -28,16 +28,12 @@ services:
 DEPLOY = "docker stack deploy --resolve-image never -c /srv/rt/stack.yaml rt"
 
 
-def _task(service: str) -> str:
-    return f"$(docker ps -q --filter label=com.docker.swarm.service.name={service})"
-
-
 def _runs(service: str, node: str) -> str:
     return f'docker service ps {service} | grep "{node} .*Running *Running"'
 
 
 def _last_line(service: str) -> str:
-    return f"docker logs --tail 1 {_task(service)} 2>&1"
+    return f"docker logs --tail 1 {task(service)} 2>&1"
 
 
 def remove_network(name: str) -> str:
@@ -55,17 +51,17 @@ TRIALS: tuple[Trial, ...] = (
                 "--mount type=volume,src=rt-notes,dst=/data $BOX sleep 9999\n"
                 'docker node update --availability active "$SERVER"'
             ),
-            worker(f"docker exec {_task('rt-notes')} touch /data/note"),
+            worker(f"docker exec {task('rt-notes')} touch /data/note"),
             server(
                 'docker node update --availability drain "$WORKER"\n'
                 f"until {_runs('rt-notes', '$SERVER')}; do sleep 1; done\n"
                 'docker node update --availability active "$WORKER"'
             ),
         ),
-        symptom=server(f"docker exec {_task('rt-notes')} test ! -e /data/note"),
+        symptom=server(f"docker exec {task('rt-notes')} test ! -e /data/note"),
         service="rt-notes",
         words=("stray copy of rt-notes on server", "its data is on worker"),
-        mended=worker(f"docker exec {_task('rt-notes')} test -e /data/note"),
+        mended=worker(f"docker exec {task('rt-notes')} test -e /data/note"),
         undo=(
             server(
                 'docker node update --availability active "$SERVER"\n'
@@ -107,18 +103,18 @@ TRIALS: tuple[Trial, ...] = (
         service="rt_store",
         words=("ADMIN_PASSWORD is empty", r"does not read \.env: export"),
         by_hand=(server(f"set -a; . /srv/rt/.env; {DEPLOY}"),),
-        mended=worker(f"docker exec {_task('rt_store')} pidof sleep"),
+        mended=worker(f"docker exec {task('rt_store')} pidof sleep"),
         undo=(server(f"docker service rm rt_store\n{remove_network('rt_default')}"),),
     ),
     Trial(
         name="shm-is-full-on-another-node",
         answer="its /dev/shm on the worker is full, which a server has to say too. Enlarge it.",
         make=(server(f"{ON_WORKER} --name rt-shm $BOX {FILLS_SHM}"),),
-        symptom=worker(f"docker logs {_task('rt-shm')} 2>&1 | grep 'No space'"),
+        symptom=worker(f"docker logs {task('rt-shm')} 2>&1 | grep 'No space'"),
         asked_on=("worker", "server"),
         service="rt-shm",
         words=("/dev/shm of service rt-shm is full",),
-        mended=worker(f"docker logs {_task('rt-shm')} 2>&1 | grep '70+0 records out'"),
+        mended=worker(f"docker logs {task('rt-shm')} 2>&1 | grep '70+0 records out'"),
         undo=(server("docker service rm rt-shm"),),
     ),
     Trial(
@@ -131,7 +127,7 @@ TRIALS: tuple[Trial, ...] = (
                 "sh -c 'while sleep 1; do date > /data/rows; done'"
             ),
         ),
-        symptom=worker(f"docker exec {_task('rt-path')} cat /data/rows"),
+        symptom=worker(f"docker exec {task('rt-path')} cat /data/rows"),
         service="rt-path",
         words=("anonymous volume at /data",),
         undo=(server("docker service rm rt-path"),),

@@ -21,6 +21,7 @@ from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, engine_authorities
+from tests.unit.agent.steps.test_secrets import at, without
 from tests.unit.branches import Apply, Killed, killed_at_each_change, killer
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets, worker_secrets
@@ -206,17 +207,6 @@ def test_no_two_engines_have_the_same_token() -> None:
 # -- what is found, and what follows
 
 Alteration = Callable[[Machine], object]
-
-
-def at(when: float) -> Alteration:
-    def move(machine: Machine) -> None:
-        machine.clock.t += when
-
-    return move
-
-
-def without(gone: Path) -> Alteration:
-    return lambda machine: machine.files.remove(gone)
 
 
 def write(path: Path, text: str) -> Alteration:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 import subprocess
-from typing import Any
 
 import pytest
+from prometheus_client import parser
 
 from nodeagent.agent import status
 from nodeagent.agent.step_order import STEPS
@@ -19,7 +18,6 @@ from tests.unit.expect import assert_golden
 from tests.unit.fakes import NOW
 
 __all__ = ["rig"]
-parser: Any = importlib.import_module("prometheus_client.parser")
 
 
 def rendered(scenario: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
 import io
 import json
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 
 from nodeagent import __version__
@@ -29,7 +29,6 @@ from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec
 
-jsonschema: Any = importlib.import_module("jsonschema")  # it has no type stubs of its own
 DOCS = Path(__file__).parents[4] / "docs"
 NAMES = [step.name for step in STEPS]
 ABOUT = {"cluster": "demo", "role": "server", "security": "off"}

@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
+from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import access, acls
 from nodeagent.core import paths
@@ -24,6 +24,7 @@ from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
+from tests.unit.clusters.native import cycle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
     NOW,
@@ -47,10 +48,6 @@ POLICY = "do set Consul's access policy nodeagent-demo-node-worker22"
 DONE = "done servers may do everything in Consul; workers with a token: 1"
 TAKEN = "a machine named worker21 has a token already"
 NOT_ADMITTED = f"the servers do not admit this node, whose token in {paths.NODE_TOKEN} is new"
-
-
-def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> Cycle:
-    return run_cycle(machine.spec, machine.host, STEPS, lambda _: None, apply)
 
 
 def converge(world: World) -> None:

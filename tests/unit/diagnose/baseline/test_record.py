@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 import json
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 
 from nodeagent.commands.arguments import parse_time
@@ -27,7 +27,6 @@ from tests.unit.clusters.native import ready_cluster
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine, World
 
-jsonschema: Any = importlib.import_module("jsonschema")  # it has no type stubs of its own
 SCHEMA = Path(__file__).parents[4] / "docs/changes.schema.json"
 KEYS = KvKeys("nodeagent/demo/")
 

@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
 import yaml
 
 from nodeagent.core import json_records
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
 from nodeagent.laptop.deploy.on_node import EngineFacts, RegistryAnswer, SendResult, ServiceRequest
 from nodeagent.laptop.deploy.target import NodeListings
@@ -78,10 +80,9 @@ class SimulatedSwarm:
         )
         stack = stack.pulling() if more.pop("pull", False) else stack
         request = DeployRequest(stack, typed, prune, 120, Mock(), **more)
-        this: Any = self
         self.changes, self.said, self.examined, self.retired = [], Said(), [], []
         return Deployment(
-            request, this, Directory(Path("demo"), Mock()), self.clock, self.said.append
+            request, self, Directory(Path("demo"), Mock()), self.clock, self.said.append
         )
 
     def plan(self, text, **options):
@@ -340,3 +341,10 @@ class SimulatedSwarm:
     def _contents_of(self, image: str) -> ImageContents:
         of_tag = self.contents.get(image.partition("@")[0], ImageContents())
         return self.contents.get(image, of_tag)
+
+
+def refusal(swarm, text, **options):
+    with pytest.raises(RefusedError) as raised:
+        swarm.deploy(text, **options)
+    assert swarm.changes == []
+    return str(raised.value)

@@ -7,7 +7,6 @@ from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -100,10 +99,9 @@ class Cluster(SimulatedSwarm):
         return listing(self.backups), listing(self.backups + 1), True
 
     def undeploy(self, *, with_volumes=True, directory=WithStorage):
-        this: Any = self
         self.changes, self.said = [], Said()
         own = (directory(Path("demo"), Mock()), self.clock, self.said.append)
-        Undeployment("shop", with_volumes, this, *own).run(self.listing, self.said.append)
+        Undeployment("shop", with_volumes, self, *own).run(self.listing, self.said.append)
         return [change for [change] in self.changes]
 
 

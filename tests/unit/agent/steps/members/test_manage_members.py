@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cycle import Cycle, apply_change, preview, run_cycle
+from nodeagent.agent.converge.cycle import apply_change, preview
 from nodeagent.agent.features.updates import coordinator
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls, members
@@ -26,7 +26,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Apply, Killed, killed_at_each_change
-from tests.unit.clusters.native import run_until_idle
+from tests.unit.clusters.native import cycle, run_until_idle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, made_once, make_spec
 from tests.unit.variants import full
@@ -425,10 +425,6 @@ def test_a_duration_is_written_as_people_say_it(for_s: float, text: str) -> None
 
 
 # -- whole worlds
-
-
-def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> Cycle:
-    return run_cycle(machine.spec, machine.host, STEPS, lambda _: None, apply)
 
 
 def rounds(

@@ -6,13 +6,12 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose.baseline import baseline
 from nodeagent.diagnose.baseline.snapshots import Item, ItemDifference
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from nodeagent.shared.reports import diagnose_report
-from tests.unit.diagnose.cases import NOW, Case, functional
+from tests.unit.diagnose.cases import NOW, functional
 from tests.unit.diagnose.cases.functional import (
     CLOSED,
     NO_NAMES,
@@ -26,7 +25,7 @@ from tests.unit.diagnose.cases.functional import (
 )
 from tests.unit.diagnose.cases.units import failed as failed_unit
 from tests.unit.diagnose.services.test_tasks import facts_with
-from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.diagnose.test_diagnose import verdict_with
 
 OTHER_PORT = new_rule("INPUT -p tcp -m tcp --dport 999 -j DROP")
 THIS_PORT = new_rule("INPUT -p tcp -m tcp --dport 8080 -j DROP")
@@ -37,12 +36,8 @@ UPGRADE = ItemDifference("package", "vim", Item("9.0"), Item("9.1"))
 READ_ONLY = ItemDifference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 ro"))
 
 
-def verdict_of(changes: dict[str, Any]) -> Verdict:
-    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
-
-
 def first(changes: dict[str, Any]) -> Finding:
-    result = verdict_of(changes).root_cause
+    result = verdict_with(changes).root_cause
     assert result.finding is not None
     return result.finding
 
@@ -159,7 +154,7 @@ def test_an_ordinary_word_names_no_change(package: str, cause: str, is_named: bo
 
 def test_one_change_is_one_finding() -> None:
     disks = {"worked": [], "failed": {"write to /srv/a": "no", "write to /srv/b": "no"}}
-    results = verdict_of({"try.disks": disks} | changed(READ_ONLY)).results
+    results = verdict_with({"try.disks": disks} | changed(READ_ONLY)).results
     assert [each.status for each in results if each.check.id == "use.disks"] == [
         "fail",
         "explained",
@@ -179,7 +174,7 @@ def test_one_change_is_one_finding() -> None:
     ids=["changes-alone", "a-job-failed", "a-job-ended", "a-typo", "stopped-for-good", "one-crash"],
 )
 def test_harmless_changes_and_container_states_are_ok(changes: dict[str, Any]) -> None:
-    assert verdict_of(changes).outcome == "ok"
+    assert verdict_with(changes).outcome == "ok"
 
 
 @pytest.mark.parametrize(
@@ -193,11 +188,11 @@ def test_harmless_changes_and_container_states_are_ok(changes: dict[str, Any]) -
     ids=["docker-restart", "engine-restart", "does-not-listen-yet", "says-that-it-starts"],
 )
 def test_a_container_that_is_starting_is_waited_for(changes: dict[str, Any]) -> None:
-    assert verdict_of(changes).outcome == "converging"
+    assert verdict_with(changes).outcome == "converging"
 
 
 def test_a_node_that_is_drained_on_purpose_is_ok_and_reported() -> None:
-    verdict = verdict_of(out_of_service("node", "server2", "drain", is_new=False))
+    verdict = verdict_with(out_of_service("node", "server2", "drain", is_new=False))
     text = diagnose_report.as_text(
         verdict, 200, 0.5, is_all=False, paint=diagnose_report.Paint(is_on=False)
     )

@@ -2,25 +2,8 @@
 
 from __future__ import annotations
 
-from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.probes import RUNS, FakeProbes, shown
 from tests.unit.diagnose.read_source import read
-
-RUNS = {
-    "LoadState": "loaded",
-    "ActiveState": "active",
-    "Result": "success",
-    "NRestarts": "0",
-}
-
-
-def shown(**units: dict[str, str]) -> dict[tuple[str, ...], str]:
-    """What `systemctl show` prints of these services, as a command of FakeProbes."""
-    paragraphs = []
-    for name, properties in units.items():
-        lines = [f"Id={name}.service"]
-        lines += [f"{key}={value}" for key, value in properties.items()]
-        paragraphs.append("\n".join(lines))
-    return {("systemctl", "show"): "\n\n".join(paragraphs)}
 
 
 def test_only_the_last_run_of_a_unit_shows_why_it_ended() -> None:

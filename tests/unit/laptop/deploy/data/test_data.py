@@ -15,7 +15,7 @@ from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.volumes.mounts import volume_name
 from tests.unit.branches import Killed
-from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
+from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm, refusal
 
 DATA = "/var/lib/db/data"
 NAMED = "shop_db.var-lib-db-data"
@@ -48,13 +48,6 @@ def swarm():
 
 def write(swarm, service="shop_db", path=DATA):
     swarm.files_of(service, path)[0].add("row")
-
-
-def refusal(swarm, text, **options):
-    with pytest.raises(RefusedError) as raised:
-        swarm.deploy(text, **options)
-    assert swarm.changes == []
-    return str(raised.value)
 
 
 def follow_label_commands(swarm, said):

@@ -8,12 +8,11 @@ from typing import Any
 import pytest
 
 from nodeagent.core.advice import as_text
-from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.deploy.complete import images
 from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan_output import plan_json, plan_lines
 from nodeagent.machine.docker.image_names import registry_of
-from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm
+from tests.unit.laptop.deploy.simulated_swarm import WORKERS, SimulatedSwarm, refusal
 
 RESTARTS, STAYS = "shop_web: update; its tasks restart", "shop_web: update; no task restarts"
 UNCHANGED = "shop_web: unchanged"
@@ -32,13 +31,6 @@ def swarm():
 def lines_for(swarm, text, **options):
     lines = list(map(as_text, plan_lines(swarm.plan(text, **options))))
     return [line for line in lines if line.startswith(("shop_", "  "))]
-
-
-def refusal(swarm, text, **options):
-    with pytest.raises(RefusedError) as raised:
-        swarm.deploy(text, **options)
-    assert swarm.changes == []
-    return str(raised.value)
 
 
 EDITS = {
