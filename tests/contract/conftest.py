@@ -7,8 +7,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.contract.surroundings import own_network
 from tests.lab.rig import host, images
 from tests.lab.rig.lab import Lab, Machine
+from tests.unit.conftest import keys, spec
+
+__all__ = ["keys", "spec"]
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -29,3 +33,9 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Machine
         for machine in (one, two):
             machine.wait_booted()
         yield one, two
+
+
+@pytest.fixture(scope="module")
+def network() -> Iterator[None]:
+    with own_network():
+        yield

@@ -36,7 +36,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine import classic
 from nodeagent.machine.classic import SwarmManager
 from nodeagent.machine.model import ManagerInfo, Policy, Token
-from tests.contract.surroundings import ConsulNode, Process, needs_root, own_network
+from tests.contract.surroundings import ConsulNode, Process, needs_root
 from tests.lab.rig import images, versions
 from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.expect import GOLDEN, assert_golden
@@ -307,12 +307,6 @@ class Rig:
 
 
 STANDIN = (sys.executable, "-IS", images.SWARM_STANDIN)
-
-
-@pytest.fixture(scope="module")
-def network() -> Iterator[None]:
-    with own_network():
-        yield
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,32 +14,12 @@ from nodeagent.core.errors import Exit
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.pki.local_pki import LocalPki
-from nodeagent.spec import cluster_secrets
 from tests.lab.rig.host import wait_until
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
-from tests.unit.fakes import SPEC
 
 COMPLETE = SECURED + "engine: {packages: docker}\n"  # user-data has no remark about it
 HEAVY = ("consul", "docker", "requests", "dns", "psutil", "cryptography", "nacl")
-
-
-@pytest.fixture
-def spec(tmp_path: Path) -> Path:
-    """The file node.yaml of a cluster's only server."""
-    path = tmp_path / "node.yaml"
-    path.write_text(SPEC)
-    return path
-
-
-@pytest.fixture
-def keys(tmp_path: Path) -> Path:
-    path = tmp_path / "secrets.json"
-    LocalFiles().write(
-        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
-    )
-    return path
 
 
 def command(*argv: str, **options: Any) -> subprocess.CompletedProcess[str]:

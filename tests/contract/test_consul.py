@@ -171,12 +171,6 @@ def fake_node(world: World, role: str, address: str, servers: int = 1) -> Machin
 
 
 @pytest.fixture(scope="module")
-def network() -> Iterator[None]:
-    with own_network():
-        yield
-
-
-@pytest.fixture(scope="module")
 def real_rig(network: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     top, binary = tmp_path_factory.mktemp("consul"), images.consul_binary()
     one = ConsulNode(binary, top / "one", 2, expect=1, dns=8600)
@@ -276,7 +270,6 @@ def test_what_a_workers_root_registers_is_read(definition: str) -> None:
 def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None:
     service = Service("nodeagent", 0, ("worker",), {"swarm_node": "id-1"}, ttl_s=90)
     node = rig.other.self()
-    assert node is not None
     rig.other.register(service)
     try:
 
@@ -306,7 +299,6 @@ def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None
 def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     """It may have our service on any node, and there what Python's decoder cannot read."""
     server, worker = real_rig.agent.self(), real_rig.other.self()
-    assert server is not None
     policy = acls.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,8 @@ import pytest
 
 from nodeagent.agent.steps import consul_config
 from nodeagent.machine import local_host
+from nodeagent.machine.linux.files import LocalFiles
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from tests.unit.cached_functions import cache_results
@@ -57,6 +60,15 @@ def spec(tmp_path: Path) -> Path:
     """The file node.yaml of a cluster's only server."""
     path = tmp_path / "node.yaml"
     path.write_text(SPEC)
+    return path
+
+
+@pytest.fixture
+def keys(tmp_path: Path) -> Path:
+    path = tmp_path / "secrets.json"
+    LocalFiles().write(
+        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+    )
     return path
 
 

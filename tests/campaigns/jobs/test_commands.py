@@ -11,19 +11,15 @@ import pytest
 
 from tests.campaigns.jobs import counting
 from tests.lab.rig.host import wait_until
-from tests.lab.scenarios import volumes
 from tests.lab.standins.laptop import Background
 
 SHARED = "/srv/shared"
 
 
 @pytest.fixture(scope="module")
-def owner(lab, tmp_path_factory):
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        made["worker1"].sh(f"mkdir {SHARED}")
-        yield made
+def owner(owner):
+    owner["worker1"].sh(f"mkdir {SHARED}")
+    return owner
 
 
 def on_worker(script, mode, **keys):

@@ -57,14 +57,11 @@ def result_of(owner, service):
 
 
 @pytest.fixture(scope="module")
-def owner(lab, tmp_path_factory):
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        deploy(made, "db:/data, old:/old")
-        made.laptop.must("nodeagent backup demo --now")
-        deploy(made, "db:/data", "--switch-data db")
-        yield made
+def owner(owner):
+    deploy(owner, "db:/data, old:/old")
+    owner.laptop.must("nodeagent backup demo --now")
+    deploy(owner, "db:/data", "--switch-data db")
+    return owner
 
 
 def test_the_printed_commands_restore_every_volume_and_run_no_job(owner):

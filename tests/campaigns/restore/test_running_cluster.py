@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 import pytest
 
@@ -11,7 +10,6 @@ from nodeagent.core.errors import Exit
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import wait_until
-from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner
 from tests.lab.standins.terminal import Screen, type_in_terminal
@@ -23,15 +21,12 @@ RESTORE = "nodeagent restore demo"
 
 
 @pytest.fixture(scope="module")
-def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        site.deploy(made["server1"], PINNED)
-        site.create_tables(made["worker1"])
-        site.insert(made["worker1"], "kept")
-        site.back_up(made)
-        yield made
+def owner(owner):
+    site.deploy(owner["server1"], PINNED)
+    site.create_tables(owner["worker1"])
+    site.insert(owner["worker1"], "kept")
+    site.back_up(owner)
+    return owner
 
 
 def in_terminal(owner: Owner, command: str, answer: str = "") -> Screen:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -16,7 +15,6 @@ from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.service_state import STABLE_S
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
-from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import volumes
 from tests.lab.scenarios.volumes import Owner
 from tests.lab.standins.terminal import type_in_terminal
@@ -28,14 +26,6 @@ CREATE = f"{volumes.CREATE} --stop-signal KILL"
 UPDATE = "docker service update --detach"
 #: It exits soon after its start, if its volume has this file.
 NOTES = "sh -c '[ -e /data/poison ] && sleep 2 && exit 1; sleep 1d'"
-
-
-@pytest.fixture(scope="module")
-def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        yield made
 
 
 def wait_until_up(owner: Owner, name: str) -> str:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 import pytest
 
 from nodeagent.shared.records.volume_records import location_constraint, location_label
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import Waiting, wait_until
-from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import volumes
 from tests.lab.scenarios.volumes import Owner, run_in
 
@@ -26,12 +24,9 @@ FILES = "cat /site/index /site/uploads/photo /uploads/photo /settings /linked/ro
 
 
 @pytest.fixture(scope="module")
-def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        cluster.on_all(list(made.machines.values()), BUILD)
-        yield made
+def owner(owner):
+    cluster.on_all(list(owner.machines.values()), BUILD)
+    return owner
 
 
 def wait_for_output(owner: Owner, command: str, words: str) -> str:

@@ -32,14 +32,6 @@ kill -9 $!
 STOPPED = "has data in an anonymous volume of a stopped task"
 
 
-@pytest.fixture(scope="module")
-def owner(lab, tmp_path_factory):
-    with volumes.owner(lab, tmp_path_factory.mktemp("laptop")) as made:
-        made.rent({"server1": 11, "worker1": 21})
-        made.laptop.must("nodeagent bootstrap demo machines.txt --open")
-        yield made
-
-
 def assert_data_counts(owner, service):
     """Return the refusal of `remove`."""
     for command in ("drain demo worker1", "remove demo worker1 --yes"):

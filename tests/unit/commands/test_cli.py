@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -519,15 +518,6 @@ def test_user_data_is_written_for_each_role(role: str, spec: Path, capfd: Out) -
     spec.write_text(f"{SECURED}security: off\n")
     assert main(["user-data", "--role", role, str(spec)]) == Exit.OK
     assert f"role: {role}" in capfd.readouterr().out
-
-
-@pytest.fixture
-def keys(tmp_path: Path) -> Path:
-    path = tmp_path / "secrets.json"
-    LocalFiles().write(
-        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
-    )
-    return path
 
 
 def test_new_secrets_are_for_their_owner_alone(tmp_path: Path, capfd: Out) -> None:
