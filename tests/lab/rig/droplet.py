@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 
 from nodeagent.core import paths
 from tests.lab.rig import disk, host, metadata, qemu
-from tests.lab.rig.host import LabError, Process, Waiting, run, wait_until
+from tests.lab.rig.host import LabError, Process, Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab
 from tests.lab.rig.machine import ENVIRONMENT
 
@@ -98,7 +98,7 @@ class Region:
     ) -> Droplet:
         """Make a droplet and return it switched off; `address` is its private one.
 
-        `image` is a directory made by disk.py or `Droplet.bake`, and else that of Debian 13.
+        `image` is a directory made by disk.py, and else that of Debian 13.
         The owners of these public `keys` can log in by SSH.
         """
         image = image or disk.debian()
@@ -285,17 +285,6 @@ class Droplet:
         for port in self.ports:
             self.lab.run("ip", "link", "delete", port, check=False)
         host.remove_tree(self.directory)
-
-    def bake(self, script: str, image: Path) -> Path:
-        """Run a last script, power off, and copy the disk into the new directory `image`.
-
-        Further droplets can be made from that directory, which is returned.
-        """
-        self.sh(script, timeout_s=TIMEOUT_S)
-        self.power_off()
-        image.mkdir(parents=True)
-        run("qemu-img", "convert", "-O", "qcow2", self.disk, image / "disk", timeout_s=600)
-        return image
 
     # -- commands and files in it
 

@@ -23,14 +23,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import CompletedProcess
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour as flavour_named
 from tests.lab.rig.host import CommandError, LabError, Process, Waiting, run, wait_until
-
-if TYPE_CHECKING:
-    from tests.lab.rig.lab import Lab
 
 GATEWAY = "10.10.0.1"
 PREFIX_BITS = 16
@@ -106,7 +103,7 @@ class Machine:
     What fails or takes too long raises `LabError`.
     """
 
-    def __init__(self, *, lab: Lab, record: Record) -> None:
+    def __init__(self, *, lab, record: Record) -> None:
         self.lab = lab
         self.name = record.name
         self.flavour = record.flavour

@@ -17,10 +17,7 @@ import sys
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from tests.lab.rig.lab import Lab, Machine
+from typing import Any
 
 ADDRESS = "169.254.169.254"
 PORT = 80
@@ -60,7 +57,7 @@ def document_of(address: str, machines: Path) -> dict[str, Any] | None:
     return None
 
 
-def serve(lab: Lab) -> None:
+def serve(lab) -> None:
     """Start the service in a lab's network, unless it runs; returns when it answers."""
 
     def answers(_: int) -> bool:
@@ -71,14 +68,14 @@ def serve(lab: Lab) -> None:
     lab.start("metadata", *command, listens=answers)
 
 
-def give_notice(machine: Machine, action: str | None) -> None:
+def give_notice(machine, action: str | None) -> None:
     """Announce this to a spot instance, such as `terminate` in two minutes; None: nothing."""
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 120))
     notice = json.dumps({"action": action, "time": at}) if action else ""
     (machine.directory / f"notice-{machine.address}").write_text(notice, "utf-8")
 
 
-def preempt(machine: Machine, *, is_preempted: bool) -> None:
+def preempt(machine, *, is_preempted: bool) -> None:
     """Set what a Spot VM reads at `instance/preempted`."""
     word = "TRUE" if is_preempted else "FALSE"
     (machine.directory / f"preempted-{machine.address}").write_text(word, "utf-8")

@@ -82,7 +82,6 @@ def test_the_secrets_give_the_keys_that_consul_was_using(sample, node):
     assert [key.reveal() for key in keys.gossip] == keyring
     own_tokens = NodeTokens.parse(sample.read(node, paths.NODE_TOKEN))
     token = cluster_secrets.own_token(keys, own_tokens, node)
-    assert token
     assert token.reveal() == json.loads(sample.read(node, paths.CONSUL_TOKENS))["token"]
 
 
@@ -108,7 +107,6 @@ def test_the_state_belongs_to_its_machine(sample, node):
 @since(FIRST)
 def test_a_paused_node_stays_paused(sample):
     found = pause.read(files_of(sample, "worker1"))
-    assert found
     assert (found.by, found.reason) == ("root", "slow disks")
     assert pause.read(files_of(sample, "server1")) is None
 

@@ -126,7 +126,6 @@ def test_the_swarm_is_known_to_be_published(sample):
 @since(FIRST)
 def test_the_servers_can_unseal_the_workers_token(sample):
     request = TokenRequest.parse(sample.entries[KEYS.first_token_request("worker1")].value)
-    assert request
     generated = cluster_secrets.unseal(sample.secrets, request.sealed, PKI)
     assert generated
     token = cluster_secrets.node_token(generated, "worker1")
@@ -138,8 +137,6 @@ def test_a_drain_can_be_ended(sample):
     request = DrainRequest.parse(sample.entries[KEYS.drain_request("worker1")].value)
     node = sample.node("worker1")
     cordon = Cordon.from_node(node)
-    assert request
-    assert cordon
     assert (cordon.id, cordon.reason) == (request.id, "asked")
     assert (node.availability, availability_without_cordon(node)) == ("drain", "active")
 

@@ -92,7 +92,6 @@ def test_a_rollback_finds_the_previous_release(sample):
     own = [each for each in sample.objects["config"] if each["Spec"]["Name"].startswith("shop.")]
     history = History.parse("shop", own)
     assert [(each.number, each.result) for each in history.releases] == [(1, UP), (2, UP)]
-    assert history.previous
     [service] = history.previous.content.swarm_services
     assert (service.name, service.template.container["Env"]) == ("shop_db", ["RELEASE=1"])
     assert history.files == {("secret", each["Spec"]["Name"]) for each in sample.objects["secret"]}

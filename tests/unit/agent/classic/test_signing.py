@@ -24,7 +24,7 @@ from nodeagent.agent.steps.acls import forget_now
 from nodeagent.agent.steps.engine_state import PendingAction
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
-from nodeagent.machine.model import Entry, Op, Service
+from nodeagent.machine.model import Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys
 from nodeagent.spec import cluster_secrets
@@ -895,7 +895,6 @@ def test_requests_are_read_back_as_they_were_written() -> None:
     content = request(refusal="no", certificate="c", authorities="a")
     assert EngineRequest.parse(content.dump()) == content
     assert EngineRequest.parse(None) is None
-    assert isinstance(Entry(content.dump(), 1), Entry)
 
 
 def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() -> None:

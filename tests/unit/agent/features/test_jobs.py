@@ -305,7 +305,6 @@ def test_a_log_is_read_with_and_without_a_terminal() -> None:
 )
 def test_a_task_that_the_swarm_has_failed_to_remove_is_removed(age_s, desired, changes):
     manager = Manager().add(OURS, "complete", age_s=age_s)
-    assert manager.service is not None
     retired = spec_with_result(manager.service, JobResult("", 1, 1))
     manager.service = SwarmService({**manager.service.data, "Spec": retired})
     manager.tasks = [SwarmTask({**manager.tasks[0].data, "DesiredState": desired})]

@@ -107,7 +107,6 @@ def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
 def test_a_key_is_rotated_without_a_restart(purpose: Purpose) -> None:
     world = cluster()
     old = kept(world.machines["server11"])
-    assert isinstance(old, ServerSecrets)
     runs = {name: machine.system_engine.runs for name, machine in world.machines.items()}
     command, lines = rotation(world)
     command.rotate(purpose)
@@ -124,7 +123,6 @@ def test_a_key_is_rotated_without_a_restart(purpose: Purpose) -> None:
 def test_a_late_server_leaves_the_new_tokens_of_a_rotation_alone() -> None:
     world = cluster()
     old = kept(world.machines["server11"])
-    assert isinstance(old, ServerSecrets)
     command, _ = rotation(world)
     clock, late = world.machines["server11"].clock, world.machines["server13"]
     all_agents = clock.on_wait
@@ -145,8 +143,6 @@ def test_a_late_server_leaves_the_new_tokens_of_a_rotation_alone() -> None:
 def test_keys_can_be_rotated_one_after_another_and_again() -> None:
     world = cluster()
     for purpose in (*PURPOSES, "tokens", "ca"):
-        old = kept(world.machines["server11"])
-        assert isinstance(old, ServerSecrets)
         rotation(world)[0].rotate(purpose)
         converge(world)
     assert kept(world.machines["server11"]).serial == 15
@@ -188,7 +184,6 @@ def test_a_rotation_finishes_though_killed_after_each_of_its_writes(purpose: Pur
     for calls in range(most):
         world = cluster()
         old = kept(world.machines["server11"])
-        assert isinstance(old, ServerSecrets)
         restore = killed_after(world, calls)
         with pytest.raises(Killed):
             rotation(world)[0].rotate(purpose)
@@ -393,7 +388,6 @@ def test_a_server_that_began_from_older_secrets_writes_over_none(
     world = cluster()
     command, _ = rotation(world)
     newest = kept(world.machines["server12"])
-    assert isinstance(newest, ServerSecrets)
     consul, secrets_key = (
         world.machines["server11"].consul,
         kv_keys.KvKeys(make_spec().key_prefix).server_secrets,

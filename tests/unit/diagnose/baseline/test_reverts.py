@@ -69,9 +69,7 @@ class Node:
         return diagnose.diagnose(facts_of(Case("", "", "", faults | self.changes(), role)))
 
     def first(self, faults: dict[str, Any], role: str = "server") -> Finding:
-        result = self.diagnose(faults, role).root_cause
-        assert result.finding is not None
-        return result.finding
+        return self.diagnose(faults, role).root_cause.finding
 
 
 def failed_backup(error: str = NO_SUCH_HOST, worked_at: float = WORKED_AT) -> dict[str, Any]:

@@ -368,5 +368,4 @@ def test_a_finding_about_a_peer_gets_its_sockets_from_the_report(
     refused = Result(connections.CHECKS[0], "fail", Finding(cause="refused", peer="web"))
     own = ServiceVerdict(Verdict((refused,)), frozenset({"app"}), "", is_from_manager=True)
     [result] = with_peers_listeners(own, site.host, KEYS).verdict.results
-    assert result.finding
     assert result.finding.evidence == (expected,)

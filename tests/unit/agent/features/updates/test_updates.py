@@ -891,4 +891,3 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
     assert cause in update.read(server.spec, server.host).as_json()["stopped"]
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
-    assert isinstance(unit, Unit)

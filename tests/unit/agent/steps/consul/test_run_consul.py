@@ -80,7 +80,6 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
     ],
 )
 def test_the_summary_names_the_worst_flaw_of_an_old_consul(versions: str, flaw: str) -> None:
-    assert RIGHT.agent is not None
     for version in versions.split():
         state = replace(RIGHT, agent=replace(RIGHT.agent, version=version))
         [line] = plan_lines(consul.diff(SPEC, state))

@@ -37,9 +37,7 @@ READ_ONLY = ItemDifference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b
 
 
 def first(changes: dict[str, Any]) -> Finding:
-    result = verdict_with(changes).root_cause
-    assert result.finding is not None
-    return result.finding
+    return verdict_with(changes).root_cause.finding
 
 
 @pytest.mark.parametrize(
@@ -113,7 +111,6 @@ def correlated(finding: Finding, change: ItemDifference) -> Finding:
     result = Result(Check("use.tasks", "use", "", lambda _: ()), "fail", finding)
     facts = Facts({"host.name": "server1", **changed(change)}, {})
     [result] = baseline.with_changes(Verdict((result,)), facts).results
-    assert result.finding is not None
     return result.finding
 
 

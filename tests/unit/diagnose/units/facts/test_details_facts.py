@@ -16,9 +16,7 @@ from tests.unit.diagnose.test_diagnose import facts_of, judged
 
 def finding_of(name: str) -> Finding:
     facts = facts_of(Case("", "", "", NOT_STARTING[name][1]))
-    cause = diagnose.diagnose(facts, only=["unit.docker"]).root_cause
-    assert cause.finding is not None
-    return cause.finding
+    return diagnose.diagnose(facts, only=["unit.docker"]).root_cause.finding
 
 
 @pytest.mark.parametrize(
