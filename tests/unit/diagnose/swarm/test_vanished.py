@@ -14,7 +14,7 @@ from nodeagent.diagnose.swarm import vanished
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.swarm.services import STACK_LABEL
 from tests.unit.diagnose.swarm.test_nodes import manager_with
-from tests.unit.diagnose.test_agents_advice import verdict_of
+from tests.unit.diagnose.test_diagnose import verdict_with
 from tests.unit.fakes import make_spec
 
 STACKS = {"shop_db": "shop", "shop_web": "shop", "blog_db": "blog", "blog_web": "blog", "proxy": ""}
@@ -34,7 +34,7 @@ def read(monkeypatch, consul):
 def test_the_fix_restores_no_service_that_still_runs(monkeypatch):
     """A restore of the stack `blog` would replace the volume of its running database."""
     found = read(monkeypatch, (json.dumps({"by_backup": {"demo-1.backup": STACKS}}), ""))
-    cause = verdict_of({"swarm.vanished": found}).root_cause
+    cause = verdict_with({"swarm.vanished": found}).root_cause
     assert cause.finding.evidence[0] == "they are in the backup demo-1.backup"
     assert [fix.command.removeprefix("nodeagent restore ") for fix in cause.finding.fix] == [
         "service/blog_web",
