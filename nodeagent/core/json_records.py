@@ -114,8 +114,8 @@ def convert(annotation: Any, value: Any, key: str) -> Any:
     """Return a JSON value as the annotated type; `key` names it in the ValueError."""
     if annotation is Any:
         return value
-    if annotation in (str, int, bool, types.NoneType):
-        return _expect(annotation, value, key)
+    if annotation in (str, int, bool, None):
+        return _expect(annotation or types.NoneType, value, key)
     if annotation is float:
         return float(value) if type(value) is int else _expect(float, value, key)
     if annotation is bytes:

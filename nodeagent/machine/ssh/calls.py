@@ -8,11 +8,11 @@ a failure by raising OSError or HostError.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import os
 import select
 import sys
-import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ class Call(NamedTuple):
 
     @classmethod
     def of(cls, function: Callable[..., object], /, *arguments: Any, **keywords: Any) -> Call:
-        bound = inspect.signature(function).bind(*arguments, **keywords)
+        bound = signature_of(function).bind(*arguments, **keywords)
         bound.apply_defaults()
         return cls(function, tuple(bound.arguments.values()))
 
@@ -47,10 +47,13 @@ def answer(function: Callable[..., object], arguments: Sequence[object]) -> int:
 
 def parse_arguments(function: Callable[..., object], arguments: Sequence[object]) -> dict[str, Any]:
     """Return the arguments in JSON as the types of the function's parameters, by their names."""
-    types = typing.get_type_hints(function, include_extras=True)
-    # The annotations are not in the parameters' order.
-    given = zip(inspect.signature(function).parameters, arguments, strict=True)
-    return {name: json_records.convert(types[name], value, name) for name, value in given}
+    given = zip(signature_of(function).parameters.values(), arguments, strict=True)
+    return {it.name: json_records.convert(it.annotation, value, it.name) for it, value in given}
+
+
+@functools.cache
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    return inspect.signature(function, eval_str=True)
 
 
 def questions(max_silence_s: float | None = None) -> Iterator[None]:

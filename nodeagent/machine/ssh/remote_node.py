@@ -21,7 +21,7 @@ from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import RemotePipe, RemoteShell
 from nodeagent.machine.ssh.call_server import OLD_PYTHON_EXIT_CODE
-from nodeagent.machine.ssh.calls import KEEPALIVE_S, Call
+from nodeagent.machine.ssh.calls import KEEPALIVE_S, Call, signature_of
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.ssh.pipes import CHUNK_BYTES
 
@@ -63,13 +63,13 @@ class RemoteNode:
         call = Call.of(function, *arguments, **keywords)
         result = self.shell.run_call(self.login, call, timeout_s=self.timeout_s)
         self.check(result)
-        return cast(T, self.parse(_result_type(function), result.output))
+        return cast(T, self.parse(signature_of(function).return_annotation, result.output))
 
     def stream(
         self, function: Callable[P, Iterator[T]], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Stream[T]:
         """Start a generator, whose items arrive as it yields them, without a time limit."""
-        [item_type] = typing.get_args(_result_type(function))
+        [item_type] = typing.get_args(signature_of(function).return_annotation)
         return Stream(self, self.pipe(function, *arguments, **keywords), item_type)
 
     def pipe(
@@ -174,7 +174,3 @@ def copy(pipe: RemotePipe, output: IO[bytes], source: IO[bytes] | None = None) -
         return pipe.wait().exit_code
     finally:
         pipe.close()
-
-
-def _result_type(function: Callable[..., object]) -> Any:
-    return typing.get_type_hints(function, include_extras=True)["return"]

@@ -120,7 +120,7 @@ def with_a_stack(monkeypatch):
     shell.ask_registries = lambda *_: {}
     shell.examine_images = lambda *_: {"found": {"site_db": {}}, "errors": {}}
     shell.stored_releases = lambda _node, stack: releases.of(stack)
-    shell.volumes_and_containers = lambda *_: target.Listings("", (), (), (), {}, {})
+    shell.volumes_and_containers = lambda *_: target.NodeListings("", (), (), (), {}, {})
     shell.label_nodes, shell.send = label_nodes, send
     vars(laptop)["releases"] = releases
     return laptop

@@ -367,6 +367,7 @@ def test_each_function_that_writes_a_private_file_ignores_it_first():
     found = {
         f"{path.stem}.{name}"
         for path in (*product.glob("commands/*.py"), *product.glob("laptop/**/*.py"))
+        if not path.stem.endswith("on_node")  # these write on a node, outside any project
         for name in unguarded_functions(path.read_text("utf-8"))
     }
     assert found == {
