@@ -628,7 +628,7 @@ def test_a_cloud_image_names_its_user(owner: Owner, client: SshClient) -> None:
 
 def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClient) -> None:
     with owner.machine(new_key(owner.home, "host")):
-        result = client.call(
+        result = client.run_script(
             HERE, "echo no; printf 'x\\n%05000d' | tr 0 E >&2; exit 3", timeout_s=30
         )
         with pytest.raises(HostError, match=r"could not set up 127.0.0.1: E+$") as caught:

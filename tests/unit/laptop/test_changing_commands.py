@@ -23,7 +23,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
-from nodeagent.laptop.deploy import target
+from nodeagent.laptop.deploy import on_node, target
 from nodeagent.laptop.deploy.releases.releases import Content, History, StoredService
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.maintenance_lock import MaintenanceLock
@@ -104,7 +104,7 @@ def with_a_stack(monkeypatch):
     def label_nodes(_server, updates):
         laptop.shell.before_change(laptop["alder"], "labels")
         labelled.extend(each.node_id for each in updates)
-        return target.SendResult(len(updates), "")
+        return on_node.SendResult(len(updates), "")
 
     def send(_server, objects, services):
         laptop.shell.before_change(laptop["alder"], "send")
@@ -113,7 +113,7 @@ def with_a_stack(monkeypatch):
             template = {**services[0].spec["TaskTemplate"], "Placement": {}}
             node = labelled[-1] if labelled else "daisy"
             laptop.model.services[:] = [Service("site_db", node, stack="site", template=template)]
-        return target.SendResult(len(objects) + len(services), "")
+        return on_node.SendResult(len(objects) + len(services), "")
 
     shell, facts = laptop.shell, {"key": "k", "networks": [network], "now": 0}
     shell.engine_facts = lambda *_: {"files": {"config": releases.of("site")}, **facts}
@@ -139,7 +139,7 @@ def with_releases(monkeypatch):
         if not laptop.releases.remove(names):
             assert (kind, node) == ("service", None)
             laptop.model.services.clear()
-        return target.SendResult(len(names), "")
+        return on_node.SendResult(len(names), "")
 
     monkeypatch.setattr(target.DeployTarget, "remove", remove)
     return laptop

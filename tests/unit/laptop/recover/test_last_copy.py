@@ -241,7 +241,7 @@ class Owner:
         self.assert_nothing_is_lost()
         return "\n".join(map(as_text, lines))
 
-    def _recover(self, machine: Machine, command: str, say: recover.Say) -> None:
+    def _recover(self, machine: Machine, command: str, say) -> None:
         gone = tuple(re.findall(r"--gone (\S+)", command))
         copies = new_copies_directory(machine.clock.now())
         request = recover.RecoveryRequest(copies, gone, "--rejoin" in command)
