@@ -781,7 +781,7 @@ def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
         return (is_complete and endpoints["web"] == [own_endpoint]) or Waiting(endpoints)
 
     wait_until(is_listed, CONVERGE_S, "a list of all services")
-    assert "..: Consul cannot look" in services.format_table(services.read(Nobody()), 80)
+    assert "..\n    Consul cannot look" in services.format_table(services.read(Nobody()), 80)
     for id_ in real_rig.agent.container_services():
         real_rig.agent.deregister(id_)
 
