@@ -62,6 +62,8 @@ def serve(cache: str) -> None:
         os.write(1, f"{request['mark']}{' '.join(missing)}\n".encode())
         if not missing:
             _run(request)
+            for name in _PRELOADED:  # or each call's process would load them again
+                __import__(name)
     os._exit(0)
 
 
