@@ -42,8 +42,9 @@ from tests.lab.rig.lab import Lab
 from tests.lab.standins import delayed_link
 
 SIZES = SMALL, TENTH, LARGE = ("small", "tenth", "large")
-DOCKER, RELEASED, FIRST, NEXT = COLUMNS = ("Docker", LAST_VERSION, "first", "next")
-RATIOS = ((NEXT, DOCKER), (NEXT, RELEASED), (FIRST, RELEASED))
+COLUMNS = ("Docker", LAST_VERSION, f"{LAST_VERSION} next", "first", "next")
+DOCKER, RELEASED, RELEASED_NEXT, FIRST, NEXT = COLUMNS
+RATIOS = ((NEXT, DOCKER), (NEXT, RELEASED_NEXT), (FIRST, RELEASED))
 ROUNDS = 5
 #: By default, a row starts no further round after this time.
 ROW_S = {SMALL: 6, TENTH: 0, LARGE: 2}
@@ -330,7 +331,7 @@ def take_turns(
                     laptop = replace(side.laptop, network=network)
                     laptop.typed_before = f"export XDG_RUNTIME_DIR={runtime}\n"
                     try:
-                        if column == NEXT and FIRST not in turns:
+                        if column in (NEXT, RELEASED_NEXT) and FIRST not in turns:
                             laptop.must("nodeagent logs demo >/dev/null")  # logs in to each node
                         usage = _turn(row, column, replace(side, laptop=laptop), left_s)
                     except (LabError, AssertionError) as error:
@@ -353,7 +354,9 @@ def _turns(row: Row, sides: Sides, size: str) -> dict[str, Side]:
     if row.docker and size != TENTH:
         turns[DOCKER] = sides.compose if COMPOSE in row.docker else sides.ours
     if size == SMALL:
-        turns[RELEASED] = sides.released
+        if row.is_repeatable:
+            turns[RELEASED] = sides.released
+        turns[RELEASED_NEXT] = sides.released
         if row.is_repeatable:
             turns[FIRST] = sides.ours
     return {**turns, NEXT: sides.ours}
