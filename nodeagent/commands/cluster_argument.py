@@ -50,10 +50,10 @@ def open_cluster(
     `may_ask_nodes`, Python starts on those to which a connection is still open. `first_read` is a
     command of nodeagent for `SshClient.prepare`.
     """
+    from nodeagent.laptop.ssh.identity_on_node import identity
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.ssh.calls import Call
     from nodeagent.machine.ssh.client import MAX_EARLY_LOGINS, SshClient
-    from nodeagent.machine.ssh.remote_programs import run_nodeagent
 
     if not path.is_dir():
         raise UsageError(f"there is no directory {path}: specify the one that bootstrap created")
@@ -61,11 +61,10 @@ def open_cluster(
     rows = _TABLE_ROW.findall(LocalFiles().read(path / paths.MACHINES_NAME) or "")
     first_server = next((login for login, role in rows if role == "server"), None)
     if first_server:
-        call = Call.of(run_nodeagent, tuple(first_read)) if first_read else None
-        client.prepare(first_server, call)  # most commands ask it first
+        client.prepare(first_server, Call.of(identity), *first_read)  # most commands ask it first
     for login, _ in rows[:MAX_EARLY_LOGINS] if needs_all or may_ask_nodes else ():
         if login != first_server:
-            client.prepare(login, may_log_in=needs_all)
+            client.prepare(login, Call.of(identity) if needs_all else None)
 
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.directory.directory import ClusterDirectory

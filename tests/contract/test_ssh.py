@@ -30,7 +30,7 @@ from nodeagent.machine.ssh.calls import Call
 from nodeagent.machine.ssh.client import HostKeyMismatch, SshClient
 from nodeagent.machine.ssh.pipes import PipedProgram
 from nodeagent.machine.ssh.remote_node import CallFailed, OldPython, RemoteNode
-from nodeagent.machine.ssh.remote_programs import become
+from nodeagent.machine.ssh.remote_programs import COMMAND_NOT_FOUND, become, run_nodeagent
 from tests import programs
 from tests.contract import called
 from tests.contract.surroundings import own_network
@@ -302,13 +302,16 @@ def test_ctrl_c_ends_no_session_of_another_command(
         second.close()
 
 
-def test_a_first_read_is_started_early_and_runs_once(owner: Owner, known_key: Path) -> None:
-    count = owner.home / "count"
+def test_the_first_call_and_read_start_early_and_run_once(owner, known_key, monkeypatch):
+    count, read = owner.home / "count", owner.home / "read"
+    monkeypatch.setattr(paths, "LAUNCHER", "mkdir")  # the machine's own is missing
     with owner.machine(known_key):
         next_command(owner)
         node = RemoteNode(SshClient(owner.cluster_hosts), HERE, "here", 30)
-        node.shell.prepare(HERE, Call.of(called.count, str(count)))
-        wait_until(count.exists, 30, "the call to start")
+        node.shell.prepare(HERE, Call.of(called.count, str(count)), str(read))
+        wait_until(lambda: count.exists() and read.exists(), 30, "both to start")
+        codes = [node.call(run_nodeagent, (str(read),)).exit_code for _ in range(2)]
+        assert codes == [0, COMMAND_NOT_FOUND]
         assert [node.call(called.count, str(count)) for _ in range(2)] == [1, 2]
 
 
@@ -319,7 +322,7 @@ def test_a_machine_that_may_not_be_needed_is_prepared_only_on_an_open_connection
         client = SshClient(owner.cluster_hosts)
         with monkeypatch.context() as patch:
             patch.setattr("threading.Thread.start", lambda thread: thread.run())
-            client.prepare(HERE, may_log_in=False)
+            client.prepare(HERE, None)
         return client._connection(HERE).take_interpreter() is not None
 
     with owner.machine(known_key):

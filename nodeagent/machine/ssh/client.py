@@ -23,6 +23,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
 from pathlib import Path
 
+from nodeagent.core import json_records, paths
 from nodeagent.core.advice import Line, advise
 from nodeagent.core.control_characters import shell_command
 from nodeagent.core.errors import HostError, LoginError
@@ -37,7 +38,6 @@ from nodeagent.machine.ssh.ssh_pipe import SSH_ERROR_EXIT_CODE, SshPipe
 
 CONNECT_TIMEOUT_S = 10
 MAX_EARLY_LOGINS = 8  # machines that a command logs in to before it knows which it needs
-MAX_EARLY_READ_S = 600.0
 PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 # The error message of `sudo -n`, in both sudo and sudo-rs.
@@ -165,44 +165,71 @@ class SshClient:
         self._connections: dict[str, Connection] = {}
         self._locks: dict[str, threading.RLock] = {}
 
-    def prepare(
-        self, machine: str, first_read: Call | None = None, *, may_log_in: bool = True
-    ) -> None:
-        """Begin to log in, and to start Python there, while the caller is still loading.
+    def prepare(self, machine: str, first_call: Call | None, *first_read: str) -> None:
+        """Begin to log in, and to make the first call, while the caller is still loading.
 
-        `first_read` is a slow call that changes and reveals nothing. It is started now if there is
-        a connection, and the first `run_call` of it returns its result.
+        Without a call, only Python is started, and only on an open connection. On such a
+        connection, `nodeagent FIRST_READ` starts too, without waiting for Python. Both must change
+        and reveal nothing. The first `run_call` that asks for either returns its result.
 
-        This does nothing if the host key is new, which has to be reported, or if it would need a
-        login that is not wanted. The first command reports any error.
+        This does nothing if the host key is new, which has to be reported.
         """
+        answer: Future[RemoteResult] = Future()
+
+        def wait_for_answer(deadline: float) -> RemoteResult:
+            if not wait([answer], deadline - time.monotonic()).done:
+                raise TimeoutError
+            return answer.result()
 
         def start() -> None:
-            with self._lock(machine), contextlib.suppress(HostError, OSError):
+            with self._lock(machine):
                 if machine in self._connections or not self.known_host_key(machine):
                     return
                 connection = self._connection(machine)
                 if first_read and connection.is_unconfirmed:
-                    result = _start_early(self._new_interpreter(machine), first_read)
-                    connection.started.append((first_read, result))
-                if may_log_in or connection.is_unconfirmed:
+                    connection.started.append(self._start_nodeagent(machine, first_read))
+                if first_call or connection.is_unconfirmed:
                     connection.keep(self._new_interpreter(machine))
+                if first_call is None:
+                    return
+                connection.started.append((first_call, wait_for_answer))
+            answer.set_result(self._run_call(machine, first_call, 3 * CONNECT_TIMEOUT_S))
 
-        threading.Thread(target=start, daemon=True).start()
+        def run() -> None:
+            try:
+                start()
+            except Exception as error:  # noqa: BLE001  the first call raises it again
+                answer.set_exception(error)
+
+        threading.Thread(target=run, daemon=True).start()
+
+    def _start_nodeagent(self, machine: str, words: tuple[str, ...]) -> connections.StartedCall:
+        command = self._ssh_command(machine, 'exec "$@"', (str(paths.LAUNCHER), *words))
+        ssh = pipes.PipedProgram(command)
+
+        def wait_for_answer(deadline: float) -> RemoteResult:
+            with contextlib.closing(ssh):
+                result = self._explained(machine, ssh.wait(deadline))
+            return RemoteResult(0, json_records.dump(result), "")
+
+        return Call.of(remote_programs.run_nodeagent, words), wait_for_answer
 
     def run_call(self, machine: str, call: Call, *, timeout_s: float) -> RemoteResult:
         """See `RemoteShell`. A user other than root needs sudo without a password."""
-        deadline, connection = time.monotonic() + timeout_s, self._connection(machine)
+        with self._lock(machine):
+            wait_for_answer = self._connection(machine).take_started(call)
+        if wait_for_answer is None:
+            return self._run_call(machine, call, timeout_s)
         with _as_host_errors(machine, timeout_s):
-            if connection.started and connection.started[0][0] == call:
-                early = connection.started.pop()[1]
-                if not wait([early], timeout_s).done:
-                    raise TimeoutError
-                return self._explained(machine, early.result())
+            return wait_for_answer(time.monotonic() + timeout_s)
+
+    def _run_call(self, machine: str, call: Call, timeout_s: float) -> RemoteResult:
+        deadline = time.monotonic() + timeout_s
+        with _as_host_errors(machine, timeout_s):
             python, _ = self._start(machine, call, deadline, is_stream=False)
             with _closed_on_error(python):
                 result = python.result(deadline)
-        connection.keep(python)
+        self._connection(machine).keep(python)
         return self._explained(machine, result)
 
     def open_pipe(self, machine: str, call: Call, *, timeout_s: float) -> SshPipe:
@@ -431,21 +458,6 @@ class SshClient:
         except OSError:
             return False
         return True
-
-
-def _start_early(python: Interpreter, call: Call) -> Future[RemoteResult]:
-    future: Future[RemoteResult] = Future()
-    deadline = time.monotonic() + MAX_EARLY_READ_S
-
-    def run() -> None:
-        try:
-            python.start(call, deadline, deadline, is_stream=False)
-            future.set_result(python.result(deadline))
-        except Exception as error:  # noqa: BLE001  `result` raises it again
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
 
 
 @contextlib.contextmanager

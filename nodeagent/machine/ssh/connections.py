@@ -12,7 +12,7 @@ import hashlib
 import os
 import stat
 import time
-from concurrent.futures import Future
+from collections.abc import Callable
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.ssh.calls import Call
@@ -27,6 +27,9 @@ MAX_SILENCE_S = 2.0
 # On macOS a socket's path is limited to 104 bytes, of which the name and ssh's suffix take 56.
 _MAX_DIRECTORY_BYTES = 47
 
+#: A call, and the function that waits for its answer until a deadline.
+StartedCall = tuple[Call, Callable[[float], RemoteResult]]
+
 
 class Connection:
     """The connection to one machine, which the first ssh with its options opens."""
@@ -38,7 +41,7 @@ class Connection:
         self._socket = os.path.join(_socket_directory(), name)
         #: Whether an earlier command has opened it, and it has not answered this one yet.
         self.is_unconfirmed = os.path.exists(self._socket)
-        self.started: list[tuple[Call, Future[RemoteResult]]] = []  # see `SshClient.prepare`
+        self.started: list[StartedCall] = []  # see `SshClient.prepare`
         self._idle: list[Interpreter] = []
 
     @property
@@ -60,6 +63,11 @@ class Connection:
     def keep(self, interpreter: Interpreter) -> None:
         """Keep one session for the next call: sshd allows only ten on a connection."""
         self._idle[:] = [] if interpreter.ssh.uses_scarce_files else [interpreter]
+
+    def take_started(self, call: Call) -> Callable[[float], RemoteResult] | None:
+        found = [wait_for_answer for started, wait_for_answer in self.started if started == call]
+        self.started = [each for each in self.started if each[0] != call]
+        return found[0] if found else None
 
     def take_interpreter(self) -> Interpreter | None:
         with contextlib.suppress(IndexError):

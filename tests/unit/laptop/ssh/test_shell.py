@@ -211,7 +211,7 @@ def test_no_verb_reaches_a_machine_past_the_check() -> None:
         text = file.read_text("utf-8")
         if file.name != "shell.py" and re.search(r"SshClient|\._?client\b", text):
             uses |= {ast.unparse(parent) for parent in _users_of_the_client(ast.parse(text))}
-    uses.remove("client.prepare")  # it logs in, and sends no command
+    uses.remove("client.prepare")  # it logs in, and only reads
     assert {re.split(r"[(.]", use)[0] for use in uses} == {
         *("CheckedShell", "RemoteCluster", "Bootstrap"),
     }
