@@ -14,6 +14,7 @@ from nodeagent.machine.protocols import Clock
 
 ADDRESS = "127.0.0.1"
 RETRY_S = 0.2  # after a failed accept, for example with too many open files
+SIGNAL_CHECK_S = 0.5  # a Ctrl-C that reaches another thread does not interrupt `accept`
 PROBE_TIMEOUT_S = 1.0
 
 Connection: TypeAlias = socket.socket
@@ -42,9 +43,12 @@ class LocalListener:
 
     def serve(self, handle: Callable[[Connection], None], clock: Clock) -> NoReturn:
         """Call `handle` in a new thread for each connection; raises OSError once it is closed."""
+        self._socket.settimeout(SIGNAL_CHECK_S)
         while True:
             try:
                 connection, _ = self._socket.accept()
+            except TimeoutError:
+                continue
             except OSError as error:
                 if error.errno in (errno.EBADF, errno.EINVAL):
                     raise
