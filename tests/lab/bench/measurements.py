@@ -42,7 +42,7 @@ change nothing are repeated for a few seconds, at most five times. The others ru
 | column | what is timed |
 |---|---|
 | Docker | Docker's client 29 and Compose 5 with `-H ssh://…`, and with ssh's default settings |
-| a version | that release, on a cluster of its own whose nodes also run it |
+| a version | that release, on a cluster of its own that also runs it; like `first` or `next` |
 | first | nodeagent, when it has no open SSH connection |
 | next | nodeagent, directly after another of its commands |
 

@@ -7,8 +7,10 @@ import errno
 import os
 import queue
 import select
+import signal
 import socket
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,6 +20,7 @@ import pytest
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.machine.network.local_listener import LocalListener
+from tests.lab.rig.host import wait_until
 
 TIMEOUT_S = 60
 TASK_ADDRESS = "127.0.0.2"  # a stand-in for its address in the stack's network
@@ -192,3 +195,15 @@ def test_an_invalid_port_is_refused(words, capfd):
     with pytest.raises(SystemExit):
         main(["tunnel", "demo", "db", *words.split()])
     assert "to 65535 is needed" in capfd.readouterr().err
+
+
+def test_a_ctrl_c_that_reaches_another_thread_ends_the_listener():
+    def interrupt(connection):
+        with connection:
+            wait_until(lambda: sys._current_frames()[main].f_code.co_name == "accept", 30, "accept")
+            signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+
+    main, listener = threading.get_ident(), LocalListener(0)
+    with socket.create_connection(("127.0.0.1", listener.port)), pytest.raises(KeyboardInterrupt):
+        listener.serve(interrupt, None)
+    listener.close()
