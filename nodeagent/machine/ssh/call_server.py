@@ -28,7 +28,10 @@ _compiled: "dict[str, CodeType]" = {}  # by the module's name
 
 
 class _Importer:
-    """Imports the modules that were sent. Each counts as a package, so that it can be a parent."""
+    """Imports the modules that were sent. Each counts as a package, so that it can be a parent.
+
+    It lacks the base classes that mypy expects, because importlib.abc is slow to load.
+    """
 
     def find_spec(self, name: str, *_path: object) -> object:
         spec = importlib.machinery.ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
@@ -42,7 +45,7 @@ class _Importer:
 
 
 def serve(cache: str) -> None:
-    if sys.version_info < (3, 10):  # noqa: UP036
+    if sys.version_info < (3, 10):  # noqa: UP036  this file also starts on older ones
         print(*sys.version_info[:2], file=sys.stderr)
         sys.exit(OLD_PYTHON_EXIT_CODE)
     sys.meta_path.insert(0, _Importer())  # type: ignore[arg-type]
