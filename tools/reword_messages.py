@@ -12,7 +12,7 @@ import os
 import random
 import re
 import shutil
-import subprocess  # noqa: TID251
+import subprocess  # noqa: TID251  a tool, outside the program
 import sys
 import tempfile
 from collections import Counter
@@ -64,7 +64,7 @@ def run_tests(tree: Path, *arguments: str) -> dict[str, dict]:
     if run.returncode not in (0, 1):
         sys.exit((run.stdout + run.stderr).decode())
     lines = (tree / "results.jsonl").read_text().splitlines()
-    return dict(map(json.loads, lines))  # noqa: TID251
+    return dict(map(json.loads, lines))  # noqa: TID251  our own plug-in wrote them
 
 
 def main(old: Path, new: Path, seed: str, count: str, *arguments: str) -> bool:

@@ -48,7 +48,7 @@ def serve(cache: str) -> None:
     if sys.version_info < (3, 10):  # noqa: UP036  this file also starts on older ones
         print(*sys.version_info[:2], file=sys.stderr)
         sys.exit(OLD_PYTHON_EXIT_CODE)
-    sys.meta_path.insert(0, _Importer())  # type: ignore[arg-type]
+    sys.meta_path.insert(0, _Importer())  # type: ignore[arg-type]  # see its docstring
     for name in _PRELOADED:  # while the user's computer is loading, too
         if not select.select([0], [], [], 0)[0]:
             __import__(name)
