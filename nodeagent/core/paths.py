@@ -113,6 +113,7 @@ CHECK_DIRECTORIES_UNIT = "nodeagent-check-directories.service"  # transient
 SELF_TEST_UNIT = "nodeagent-self-test.service"  # transient
 VOLUME_IDENTITY_NAME = "nodeagent-identity"  # of a file next to a volume's directory `_data`
 UNPAUSE_UNIT_PREFIX = "nodeagent-unpause-"  # of transient timers, and of their services
+IMAGES_SOCKET_UNIT = "nodeagent-images.socket"  # where the Engine pulls the cluster's images
 DNS_UNIT = "nodeagent-dns.service"
 IDENTITY_UNIT = "nodeagent-identity.service"
 AGENT_UNIT = "nodeagent.service"
@@ -188,6 +189,10 @@ KNOWN_REPOSITORIES = VOLUMES / "repositories"  # an empty file for each that thi
 RESTIC_CACHE = VOLUMES / "cache"
 VOLUMES_RESERVE = VOLUMES / "reserve"  # is deleted to make room for the records of a move
 RESTIC_SCRATCH = Path("/dev/shm")  # in memory; for temporary files while the disk is full
+
+# Persistent state: the images and directories that `deploy` has sent (machine/image_store/)
+IMAGE_STORE = STATE / "image-store"  # on a server: an OCI layout
+RELEASE_DIRECTORIES = STATE / "directories"  # unpacked, by digest; services mount them read-only
 
 # Persistent state: `nodeagent push`, which writes these over SSH (laptop/push/)
 

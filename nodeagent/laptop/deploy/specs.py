@@ -13,6 +13,7 @@ from typing import Literal
 
 from nodeagent.core.errors import Problem
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.build.local_image import LocalImage
 from nodeagent.laptop.deploy.read.project import Place
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
@@ -95,6 +96,8 @@ class StackSpecs:
     external_volumes: Collection[str] = ()
     inactive_services: Collection[str] = ()  # full names; not deployed, and not pruned either
     notes: Sequence[str] = ()  # whole sentences, about keys that cannot matter or were translated
+    #: The project's read-only directories that the services mount, by their digests.
+    directories: Mapping[str, LocalImage] = field(default_factory=dict)
 
     @cached_property
     def by_name(self) -> dict[str, ServiceSpec]:
