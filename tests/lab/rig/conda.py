@@ -44,6 +44,10 @@ def compose() -> Path:
     return _environment("compose", "--no-deps", "docker-compose>=5.5,<6") / "bin/docker-compose"
 
 
+def buildx() -> Path:
+    return _environment("buildx", "--no-deps", "docker-buildx>=0.34,<1") / "bin/docker-buildx"
+
+
 def docker_client() -> Path:
     return _environment("docker", "--no-deps", "docker-cli>=29.3,<30") / "bin/docker"
 
