@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 #: Any one identifies the directory.
 CLUSTER_FILES = (paths.MACHINES_NAME, "cluster.yaml", "secrets.json")
+CLUSTER_VARIABLE = "NODEAGENT_CLUSTER"
 
 # The login and the role in a row of machines.txt as nodeagent writes it. They only tell where to
 # log in early, because loading the real parser takes as long as starting Python on a node.
@@ -34,6 +35,49 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
         about = "the cluster directory, to work over SSH; omit it on a node"
     nargs = "?" if is_optional else None
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
+
+
+def find_cluster() -> Path:
+    """Return the cluster directory of a command line that names none.
+
+    That is $NODEAGENT_CLUSTER, or else the only one in the working directory. Raises UsageError if
+    there are several or none, and on a node, where a command never looks for one.
+    """
+    if is_node():
+        raise UsageError("on a node, specify the cluster directory as the first argument")
+    if named := os.environ.get(CLUSTER_VARIABLE):
+        if not is_cluster_directory(Path(named)):
+            raise UsageError(
+                f"{CLUSTER_VARIABLE} is {named}, which is not a cluster directory: correct or "
+                "unset it"
+            )
+        return Path(named)
+    found = clusters_here()
+    if len(found) == 1:
+        return found[0]
+    problem = "there is no cluster directory here"
+    if found:
+        problem = f"there are {len(found)} cluster directories here ({', '.join(map(str, found))})"
+    raise UsageError(f"{problem}: specify one as the first argument, or set {CLUSTER_VARIABLE}")
+
+
+def clusters_here() -> list[Path]:
+    """Return the cluster directories among the working directory and its subdirectories."""
+    try:
+        with os.scandir() as entries:
+            names = sorted(each.name for each in entries if not each.is_file(follow_symlinks=False))
+    except OSError:
+        return []
+    by_real_path: dict[str, Path] = {}
+    for name in sorted((".", *names), key=os.path.islink):  # a link is not a second cluster
+        if is_complete_cluster(Path(name)):
+            by_real_path.setdefault(os.path.realpath(name), Path(name))
+    return list(by_real_path.values())
+
+
+def is_complete_cluster(path: Path) -> bool:
+    """Whether it has both files that `bootstrap` writes; an application may well have one."""
+    return all(os.path.isfile(path / name) for name in (paths.MACHINES_NAME, "cluster.yaml"))
 
 
 def open_cluster(
