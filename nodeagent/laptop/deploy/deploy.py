@@ -25,6 +25,7 @@ from nodeagent.laptop.deploy.complete.image_lookup import ImageLookup
 from nodeagent.laptop.deploy.data.directories import mounted_paths
 from nodeagent.laptop.deploy.data.volume_plan import StackVolumePlanner
 from nodeagent.laptop.deploy.observe import Observation, involves_data, may_be_unchanged, observe
+from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.plan.plan import Plan, make_plan, volume_refusals
 from nodeagent.laptop.deploy.plan.plan_output import decisions, plan_lines
 from nodeagent.laptop.deploy.refusal import refusal_error
@@ -63,6 +64,7 @@ class DeployRequest:
         str
     ] = ()  # the services that may start on other data, by their full names
     rollback_to: Release | None = None  # the release that the stack's specs are from
+    answers: Mapping[str, RegistryAnswer] = field(default_factory=dict)  # known already, by image
 
 
 @frozen_dataclass
@@ -150,7 +152,14 @@ class Deployment:
     def _images(self) -> ImageLookup:
         request = self.request
         return ImageLookup(
-            request.stack, request.logins, self.target, self._keys, self.say, request.timeout_s
+            stack=request.stack,
+            logins=request.logins,
+            target=self.target,
+            keys=self._keys,
+            say=self.say,
+            timeout_s=request.timeout_s,
+            answers=dict(request.answers),
+            is_rollback=request.rollback_to is not None,
         )
 
     @property

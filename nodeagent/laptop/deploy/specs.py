@@ -27,6 +27,9 @@ Condition = Literal["service_started", "service_healthy", "service_completed_suc
 FileKind = Literal["config", "secret"]
 #: When a tag gets its registry's digest. `default` is `missing` for an image that has a volume.
 PullPolicy = Literal["always", "missing", "default"]
+#: When a service's `build` is used: `if_missing` applies if no registry has its `image`, `always`
+#: if `pull_policy` asks for it, and `only` if it has no `image`.
+BuildPolicy = Literal["never", "if_missing", "always", "only"]
 
 _TWO_WRITERS_FIXES = {
     "start-first": "write `order: stop-first` in its update_config",
@@ -47,6 +50,7 @@ class ServiceSpec:
     is_implied_job: bool = False  # it is a job only because another service awaits its completion
     has_restart: bool = True  # the file says what to do when it exits
     pull_policy: PullPolicy = "default"
+    build_policy: BuildPolicy = "never"
     #: The sources of its bind mounts with `create_host_path: false`, which must not be created.
     required_paths: Collection[str] = ()
 

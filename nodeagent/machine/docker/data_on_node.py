@@ -52,6 +52,7 @@ class ImageContents:
     volumes: tuple[str, ...] = ()  # the paths that the image declares
     filled: tuple[str, ...] = ()  # the service's anonymous volumes at which the image has files
     pulled_as: tuple[str, ...] = ()  # each is `REPOSITORY@DIGEST`
+    is_retagged: bool = False  # the request's `compared_service` runs another image here
 
 
 @frozen_dataclass
@@ -65,6 +66,7 @@ class ImageRequest:
     mounted: Sequence[str] = ()  # the targets of the service's mounts
     anonymous: Sequence[str] = ()  # those of them that are anonymous volumes
     service: str = ""  # if it has a running container, that container's image is meant
+    compared_service: str = ""
 
 
 @frozen_dataclass
@@ -119,23 +121,26 @@ class Listings:
 
 def examine_images(requests: Mapping[str, ImageRequest]) -> NodeImages:
     found, errors = {}, {}
-    known: dict[str, ImageContents] = {}  # by the request: many services may have one image
+    # By the request, the image's id and contents: many services may have one image.
+    known: dict[str, tuple[str, ImageContents]] = {}
     for key, request in requests.items():
-        image, text = request.image, json_records.dump(request)
-        if text in known:
-            found[key] = known[text]
-            continue
+        text = json_records.dump(replace(request, compared_service=""))
         try:
-            if request.may_pull and _inspect_image(image) is None:
-                _pull(image, request.login)
-            running = _running_image(request.service) if request.service else ""
-            details = _inspect_image(running or image)
-            if details is not None:
-                found[key] = known[text] = _contents(details, request)
+            if text not in known and (details := _find_image(request)):
+                known[text] = details["Id"], _contents(details, request)
+            if text in known:
+                image_id, contents = known[text]
+                running = _running_images(request.compared_service)
+                found[key] = replace(contents, is_retagged=any(it != image_id for it in running))
         except OSError as error:
             errors[key] = str(error)
     is_full = any(_NO_SPACE.search(each) for each in errors.values())
     return NodeImages(found, errors, _fullest_disk() if is_full else "")
+
+
+def ensure_image(image: str, login: str = "") -> None:
+    if _inspect_image(image) is None:
+        _pull(image, login)
 
 
 def _fullest_disk() -> str:
@@ -153,10 +158,16 @@ def _fullest_disk() -> str:
     return path
 
 
-def _running_image(service: str) -> str:
-    """Return its id. The node may have given its tag to another image since."""
-    containers = _containers_with(f"{SERVICE_LABEL}={service}")
-    return next((each["ImageID"] for each in containers if each["State"] == "running"), "")
+def _find_image(request: ImageRequest) -> Any:
+    if request.may_pull:
+        ensure_image(request.image, request.login)
+    return _inspect_image(next(iter(_running_images(request.service)), request.image))
+
+
+def _running_images(service: str) -> list[str]:
+    """Return their ids. The node may have given their tag to another image since."""
+    containers = _containers_with(f"{SERVICE_LABEL}={service}") if service else []
+    return [each["ImageID"] for each in containers if each["State"] == "running"]
 
 
 def _inspect_image(image: str) -> Any:

@@ -15,10 +15,13 @@ _IMAGE = re.compile(rf"{re.escape(REGISTRY)}/[^@]+@({DIGEST.pattern})")
 _DIRECTORY = re.compile(rf"{re.escape(str(paths.RELEASE_DIRECTORIES))}/([0-9a-f]{{64}})(/.*)?")
 
 
-def image_reference(service: str, digest: str) -> str:
-    """The repository is only for people: the endpoint finds everything by its digest."""
-    repository = "_".join(re.findall(r"[a-z0-9]+(?:-+[a-z0-9]+)*", service.lower())) or "image"
-    return f"{REGISTRY}/{repository}@{digest}"
+def repository_name(text: str) -> str:
+    """Return a valid name. It is only for people: the endpoint finds everything by its digest."""
+    return "_".join(re.findall(r"[a-z0-9]+(?:-+[a-z0-9]+)*", text.lower()[-128:])) or "image"
+
+
+def image_reference(name: str, digest: str) -> str:
+    return f"{REGISTRY}/{repository_name(name)}@{digest}"
 
 
 def image_digest(image: str) -> str:

@@ -9,7 +9,7 @@ had so far, so that a deployment of something else neither restarts nor upgrades
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from nodeagent.core.progress import Progress
@@ -32,6 +32,28 @@ from nodeagent.shared.volumes.mounts import anonymous_mounts, is_disposable, vol
 PULL_ATTEMPTS = 2  # each on another node
 
 
+def ask_registries(
+    services: Iterable[ServiceSpec],
+    swarm: SwarmListing,
+    logins: Mapping[str, str],
+    target: DeployTarget,
+    answers: dict[str, RegistryAnswer],
+) -> None:
+    """Add the answers that are missing.
+
+    A login is tested even if the image is fixed, since a refused one must not be stored.
+    """
+    asked = {}
+    for wanted in services:
+        name = images.name_of(wanted)
+        login = logins.get(registry_of(name), "")
+        is_needed = login or images.needs_lookup(wanted, swarm.by_name.get(wanted.name))
+        if is_needed and name not in answers:
+            asked[name] = login
+    if asked:
+        answers |= target.ask_registries(asked)
+
+
 @dataclass
 class ImageLookup:
     """Asks about each image once, so that a second call, under the lock, usually asks nothing."""
@@ -42,7 +64,8 @@ class ImageLookup:
     keys: KvKeys
     say: Callable[[str], None]
     timeout_s: float  # for a pull
-    _answers: dict[str, RegistryAnswer] = field(default_factory=dict)  # by the image's name
+    answers: dict[str, RegistryAnswer] = field(default_factory=dict)  # by the image's name
+    is_rollback: bool = False
     _examined: dict[tuple[str, str], Image] = field(default_factory=dict)  # by service and image
     #: What each node has answered about an earlier image, by `_key_of` it.
     _earlier: dict[str, list[ImageContents]] = field(default_factory=dict)
@@ -55,10 +78,10 @@ class ImageLookup:
         return self._last[1]
 
     def _find(self, swarm: SwarmListing) -> dict[str, Image]:
-        self._ask_registries(swarm)
+        ask_registries(self.stack.services, swarm, self.logins, self.target, self.answers)
         chosen = {}
         for wanted in self.stack.services:
-            answer = self._answers.get(images.name_of(wanted))
+            answer = self.answers.get(images.name_of(wanted))
             chosen[wanted.name] = images.choose(wanted, swarm.by_name.get(wanted.name), answer)
         chosen |= self._kept(chosen, swarm)
         found, unknown = {}, {}
@@ -68,18 +91,6 @@ class ImageLookup:
             else:
                 unknown[name] = image
         return found | self._examine(unknown, swarm)
-
-    def _ask_registries(self, swarm: SwarmListing) -> None:
-        """A login is tested even if the image is fixed, since a refused one must not be stored."""
-        logins = {}
-        for wanted in self.stack.services:
-            name = images.name_of(wanted)
-            login = self.logins.get(registry_of(name), "")
-            is_needed = login or images.needs_lookup(wanted, swarm.by_name.get(wanted.name))
-            if is_needed and name not in self._answers:
-                logins[name] = login
-        if logins:
-            self._answers |= self.target.ask_registries(logins)
 
     # -- Keeping an earlier image
 
@@ -97,13 +108,13 @@ class ImageLookup:
             is_starting = wanted.service.is_job or not _has_image(present, reference)
             if is_starting and "@" in reference and self._newer_digest(wanted, reference):
                 unconfirmed[name] = images.normalized(reference)
-        if unasked := set(unconfirmed.values()).difference(self._answers):
+        if unasked := set(unconfirmed.values()).difference(self.answers):
             logins = {each: self.logins.get(registry_of(each), "") for each in sorted(unasked)}
-            self._answers |= self.target.ask_registries(logins)
+            self.answers |= self.target.ask_registries(logins)
         kept = {}
         for name, reference in references.items():
             wanted = self.stack.by_name[name]
-            answer = self._answers[unconfirmed.get(name) or images.name_of(wanted)]
+            answer = self.answers[unconfirmed.get(name) or images.name_of(wanted)]
             newer = self._newer_digest(wanted, reference)
             if "@" in reference or _can_have_data(wanted.service):
                 kept[name] = _kept_image(reference, earlier[name], answer, newer)
@@ -177,13 +188,13 @@ class ImageLookup:
             return earlier.reference
         tag = images.name_of(wanted)
         found = [_digests_of(tag, each) for each in self._earlier.get(_key_of(earlier), ())]
-        digests, current = set.intersection(*found or [set()]), self._answers[tag].digest
+        digests, current = set.intersection(*found or [set()]), self.answers[tag].digest
         if not digests:
             return earlier.reference
         return f"{tag}@{current if current in digests else min(digests)}"
 
     def _newer_digest(self, wanted: ServiceSpec, reference: str) -> str:
-        current = self._answers[images.name_of(wanted)].digest
+        current = self.answers[images.name_of(wanted)].digest
         return "" if reference.endswith(f"@{current}") else current
 
     # -- Asking the nodes
@@ -252,6 +263,7 @@ class ImageLookup:
             has_data=_can_have_data(service),
             mounted=[mount.path for mount in service.template.mounts],
             anonymous=[mount.path for mount in anonymous_mounts(service)],
+            compared_service=service.name if _is_local_tag(image) and not self.is_rollback else "",
         )
 
 
@@ -286,6 +298,11 @@ def _can_pull(image: Image) -> bool:
     return image.answer.found is not None if image.answer else "@" in image.reference
 
 
+def _is_local_tag(image: Image) -> bool:
+    """Whether each node runs whatever image it has under that tag."""
+    return "@" not in image.reference and not image.newer_digest
+
+
 def _can_have_data(service: SwarmService) -> bool:
     return not (service.is_job or is_disposable(service))
 
@@ -298,6 +315,9 @@ def _judge(wanted: ServiceSpec, present: SwarmService | None, image: Image) -> I
     follows_tag = images.needs_lookup(wanted, present) and not image.is_kept
     if has_it and follows_tag and "@" in image.reference and answer and answer.is_refused:
         return replace(image, obstacle=answer.error)
+    may_be_retagged = _is_local_tag(image) and not wanted.service.is_job
+    if has_it and may_be_retagged:
+        return None
     if not _can_have_data(wanted.service) and (has_it or _can_pull(image)):
         return image
     declared = images.declared_volumes(present) if present and has_it else None
@@ -356,6 +376,7 @@ def _with_answers(
         filled = tuple(sorted({path for each in found for path in each.filled}))
         lacking = [node for node, each in answers[0].items() if name not in each.found]
         lacking = [] if _can_pull(image) else lacking
+        image = replace(image, is_retagged=any(each.is_retagged for each in found))
         return replace(image, contents=ImageContents(volumes, filled), lacking=lacking)
     is_refused = image.answer and image.answer.is_refused
     is_needed = is_refused and (image.is_withdrawn or not image.is_kept)

@@ -12,6 +12,7 @@ from nodeagent.laptop.deploy.on_node import RegistryAnswer
 from nodeagent.laptop.deploy.specs import ServiceSpec
 from nodeagent.machine.docker.data_on_node import ImageContents
 from nodeagent.machine.docker.image_names import familiar_name
+from nodeagent.machine.image_store import references
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
@@ -35,6 +36,7 @@ class Image:
     obstacle: str = ""  # why it cannot be deployed
     is_kept: bool = False  # it is used in place of the image that its tag has in the registry
     newer_digest: str = ""  # of a kept image's tag, if that is known and differs
+    is_retagged: bool = False  # a node has given its tag to another image than the service runs
 
     @property
     def is_withdrawn(self) -> bool:
@@ -43,14 +45,24 @@ class Image:
 
     def runs_on(self, node: SwarmNode) -> bool:
         architectures = {platform.get("Architecture") for platform in self.platforms}
-        own = node.description.platform.architecture
-        return not architectures or not architectures.isdisjoint(["", _ARCHITECTURES.get(own, own)])
+        return not architectures or not architectures.isdisjoint(["", architecture_of(node)])
 
 
 @frozen_dataclass
 class _DeclaredVolumes:
     digest: str
     paths: tuple[str, ...]
+
+
+def architecture_of(node: SwarmNode) -> str:
+    """Return it as images name it; "" for a node that has not reported yet."""
+    own = node.description.platform.architecture
+    return _ARCHITECTURES.get(own, own)
+
+
+def is_stored(service: SwarmService | None) -> bool:
+    """Whether the cluster's own store has its image, and no registry."""
+    return service is not None and bool(references.image_digest(service.template.image))
 
 
 def normalized(image: str) -> str:
@@ -70,6 +82,8 @@ def tag_of(image: str) -> str:
 
 def needs_lookup(wanted: ServiceSpec, present: SwarmService | None) -> bool:
     """Whether the registry's answer could change the service's image."""
+    if is_stored(wanted.service):
+        return False
     is_fixed = wanted.pull_policy == "missing" or "@" in wanted.service.template.image
     return not (is_fixed and present and has_same_name(wanted, present))
 
@@ -79,6 +93,8 @@ def choose(
 ) -> Image:
     """Return the image to deploy. Without an answer from its registry, a running one is kept."""
     name = name_of(wanted)
+    if is_stored(wanted.service):
+        return Image(name, [platform.data for platform in wanted.service.template.platforms])
     used = answer if answer and needs_lookup(wanted, present) else RegistryAnswer()
     digest = used.digest
     reference = f"{name}@{digest}" if digest and "@" not in name else name

@@ -173,6 +173,9 @@ def _compare(
         return replace(change, action="update", restarted=tasks)
     if not found and (present.is_paused or present.is_rolled_back):
         change = replace(change, action="update", reason="its last update has failed")
+    is_same_tag = present.template.image == change.service.template.image
+    if is_same_tag and seen.images[change.name].is_retagged:
+        return _forced(change, present, tasks, "a node has another image with that tag now")
     if _is_stuck(present, change.service, seen):
         return _forced(change, present, tasks, "none of its tasks has started")
     is_scaled_down = change.service.replicas < present.replicas  # pending tasks are removed first

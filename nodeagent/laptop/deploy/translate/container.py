@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Collection
 
 from nodeagent.laptop.deploy.translate import health_checks, security, templates
 from nodeagent.laptop.deploy.translate.entries import MAX_NUMBER, Entry, fields
+from nodeagent.machine.image_store.references import repository_name
 from nodeagent.machine.model import JsonObject
 
 MAX_IMAGE_PATH_LENGTH = 255
@@ -55,13 +57,22 @@ def container_spec(service: Entry, names: Collection[str]) -> JsonObject:
     )
 
 
+def _name_of_build(build: Entry) -> str:
+    """Services with the same source get the same name, in any checkout of the project."""
+    context, words = str(build["context"].value or ""), [build.project.name]
+    if os.path.isabs(context):  # a URL may contain a password
+        words.append(os.path.relpath(context, build.project.paths[0].absolute().parent))
+    words.append(os.path.basename(build["dockerfile"].value or "").replace("Dockerfile", ""))
+    return repository_name(" ".join([*words, build["target"].value or ""]))
+
+
 def _image(service: Entry) -> str:
     image = service["image"]
     if not image:
-        if not image.is_reported:
-            built = ", and deploy does not build one" * ("build" in service)
-            hint = f"push an image to a registry, and write `image: REGISTRY/{service.key}:TAG`"
-            service.refuse(f"has no image{built}", hint)
+        if service["build"].is_set:
+            return _name_of_build(service["build"])
+        if not (image.is_reported or service["build"].is_reported):
+            service.refuse("has no image", "write `image: NAME:TAG`, or `build: .`")
         return ""
     name = str(image.value)
     found = _IMAGE.fullmatch(name)

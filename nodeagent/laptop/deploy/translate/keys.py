@@ -94,11 +94,13 @@ _SERVICE = {
         "default bridge, outside the stack's networks; `none`, `service:` and `container:` are "
         "refused"
     ),
+    "build": _translated("your Docker builds it, unless `image` is in a registry"),
     "platform": _translated("`linux/amd64` and `linux/arm64`, as a placement constraint"),
     "pids_limit": _translated("as `deploy.resources.limits.pids`"),
     "pull_policy": _translated(
         "`missing`, `if_not_present` and `never` keep the running digest while the tag is the "
-        "same; the other values follow the tag, even if the image declares a volume"
+        "same; `build` builds the image; the other values follow the tag, even if the image "
+        "declares a volume"
     ),
     "restart": _translated("as `deploy.restart_policy`, unless that is set"),
     "scale": _translated("as `deploy.replicas`"),
@@ -111,7 +113,6 @@ _SERVICE = {
         "with `size`, `mode`, `ro` and `exec`, which needs Docker 27; `uid` and `gid` are refused"
     ),
     "attach": _ignored("it only selects the logs that Compose prints"),
-    "build": _ignored("the nodes pull `image`, which the service must have"),
     "develop": _ignored("only `docker compose watch` uses it"),
     "expose": _ignored("services on one network reach all of each other's ports"),
     "pull_refresh_after": _ignored("tags are resolved only when you deploy"),

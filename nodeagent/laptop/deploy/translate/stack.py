@@ -10,7 +10,14 @@ from collections.abc import Iterable, Sequence
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.deploy.read.project import Project
-from nodeagent.laptop.deploy.specs import IMAGE_LABEL, FileSpec, PullPolicy, ServiceSpec, StackSpecs
+from nodeagent.laptop.deploy.specs import (
+    IMAGE_LABEL,
+    BuildPolicy,
+    FileSpec,
+    PullPolicy,
+    ServiceSpec,
+    StackSpecs,
+)
 from nodeagent.laptop.deploy.translate import (
     files,
     local_directories,
@@ -112,6 +119,7 @@ def _services(entries: Entry) -> tuple[list[ServiceSpec], list[FileSpec]]:
             is_implied_job=is_implied_job,
             has_restart=entry["restart"].is_set or entry["deploy"]["restart_policy"].is_set,
             pull_policy=_pull_policy(entry["pull_policy"]),
+            build_policy=_build_policy(entry),
             required_paths=required_paths(entry),
         )
         services.append(service)
@@ -122,6 +130,14 @@ def _pull_policy(policy: Entry) -> PullPolicy:
     if str(policy.value).startswith("every_"):
         return "always"
     return _PULL_POLICIES.get(policy.choice(tuple(_PULL_POLICIES)) or "", "default")
+
+
+def _build_policy(service: Entry) -> BuildPolicy:
+    if not service["build"].is_set:
+        return "never"
+    if not service["image"]:
+        return "only"
+    return "always" if service["pull_policy"].value == "build" else "if_missing"
 
 
 def _service_spec(

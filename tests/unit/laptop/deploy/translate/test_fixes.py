@@ -173,7 +173,7 @@ def test_the_fix_for_a_service_without_a_network_keeps_it_cut_off():
 
 
 def test_what_remains_is_listed_without_values():
-    text = "services:\n  a: {build: ., user: $USER}\n  b: {image: 'B:$TOKEN', cpuset: $TOKEN}"
+    text = "services:\n  a: {user: $USER}\n  b: {image: 'B:$TOKEN', cpuset: $TOKEN}"
     override = override_file(project(text, TOKEN="hunter2"))
     closing = " ".join(override.partition("cannot fix")[2].replace("#", "").split())
     for expected in ("has no image", "USER is not set", "not a valid reference"):

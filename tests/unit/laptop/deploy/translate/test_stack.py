@@ -202,7 +202,7 @@ def test_a_dependency_that_is_not_required_may_be_missing():
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("services: {web: {build: .}}", "has no image, and deploy does not build one"),
+        ("services: {web: {user: me}}", "has no image"),
         ("services: {web: {image: '${A:-}'}}", "has no image"),
         ("services: {web: {image: '${A}'}}", "the variable A is not set"),
         ("services: {web: {image: 'web:${A:-}'}}", "the tag of its image is empty"),
@@ -299,7 +299,7 @@ def test_a_port_is_free_if_the_nodes_need_it_only_with_another_protocol_or_as_a_
 
 
 def test_a_problem_of_a_whole_service_is_not_reported_in_the_override():
-    [problem] = problems("services:\n  web: {build: .}", "\n\nservices: {web: {user: me}}")
+    [problem] = problems("services:\n  web: {init: true}", "\n\nservices: {web: {user: me}}")
     assert (problem.file, problem.line) == ("compose.yaml", 2)
 
 
