@@ -43,6 +43,11 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--prune", action="store_true", help=about)
     about = "deploy the newest image of each tag, even for a service whose image declares a volume"
     parser.add_argument("--pull", action="store_true", help=about)
+    about = (
+        "build each service that has `build`, now and later, even if a registry has its image; "
+        "--no-build builds nothing"
+    )
+    parser.add_argument("--build", action=argparse.BooleanOptionalAction, help=about)
     about = "also deploy the services of this profile; can be repeated"
     parser.add_argument("--profile", action="append", default=[], metavar="NAME", help=about)
     about = "read variables from this file instead of .env; can be repeated"
@@ -112,7 +117,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not arguments.plan:
         _ignore_secret_files(project, cluster.directory.files, cluster.say)
     try:
-        _deploy(cluster, stack, project.former_name or "", arguments, mask)
+        _deploy(cluster, stack, project, arguments, mask)
     except RefusedError:
         for warning in project.url_warnings:  # again, since the logs have filled the screen
             (cluster.say_aside or cluster.say)(warning)
@@ -145,12 +150,13 @@ def _ignore_secret_files(project: Project, files: Files, say: Say) -> None:
 def _deploy(
     cluster: RemoteCluster,
     stack: StackSpecs,
-    former_name: str,
+    project: Project,
     arguments: argparse.Namespace,
     mask: StackMask,
 ) -> None:
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.commands.messages import say_on_stderr
+    from nodeagent.laptop.deploy.build.delivery import Delivery
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
     from nodeagent.laptop.deploy.plan.plan_output import plan_json
     from nodeagent.laptop.deploy.target import DeployTarget
@@ -165,12 +171,16 @@ def _deploy(
         timeout_s=arguments.timeout,
         explain=partial(explain_service, cluster),
         logins=logins_for(stack, cluster),
-        former_name=former_name,
+        former_name=project.former_name or "",
         switching=switching_services(stack, arguments),
     )
     server, swarm, listed_at = ask_manager(cluster, stack.name)
     mask.add_services(each for each in swarm.services if each.stack == stack.name)
     target = DeployTarget(cluster, server)
+    delivery = Delivery(target, swarm)
+    request = delivery.send(request, project, may_build=arguments.build)
+    if delivery.is_used:  # a build may have taken minutes
+        swarm, listed_at = target.read_swarm(stack.name)
     deployment = Deployment(request, target, cluster.directory, cluster.clock, cluster.say)
     if arguments.json:
         plan = deployment.plan(swarm)
@@ -178,8 +188,11 @@ def _deploy(
         deployment.warn_of_conflicts(plan)
     elif arguments.plan:
         deployment.preview(swarm)
-    elif not deployment.report_if_up(swarm, listed_at):
-        deployment.run(swarm)
+    else:
+        delivery.prepare_nodes(request.stack)
+        if not deployment.report_if_up(swarm, listed_at):
+            deployment.run(swarm)
+        delivery.finish()
 
 
 def _as_typed(arguments: argparse.Namespace) -> list[str]:
@@ -196,6 +209,8 @@ def _as_typed(arguments: argparse.Namespace) -> list[str]:
     command += switch_options(arguments)
     if arguments.timeout != TIMEOUT_S:
         command += ["--timeout", f"{arguments.timeout:g}"]
+    if arguments.build is not None:
+        command.append("--build" if arguments.build else "--no-build")
     if arguments.pull:
         command.append("--pull")
     return [*command, "--prune"] if arguments.prune else command

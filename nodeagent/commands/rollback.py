@@ -41,6 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
         refuse_options(given, "cannot be combined with --list")
     cluster = open_cluster(arguments.directory, may_ask_nodes=not arguments.list)
     from nodeagent.commands.diagnose import explain_service
+    from nodeagent.laptop.deploy.build.delivery import Delivery
     from nodeagent.laptop.deploy.deploy import Deployment, DeployRequest
     from nodeagent.laptop.deploy.masking import mask_output
     from nodeagent.laptop.deploy.observe import observe_services
@@ -80,8 +81,12 @@ def run(arguments: argparse.Namespace) -> int:
     mask.add_services(release.content.swarm_services)
     mask.add_services(each for each in swarm.services if each.stack == stack.name)
     deployment = Deployment(request, target, directory, cluster.clock, cluster.say)
+    delivery = Delivery(target, swarm)
+    delivery.keep(stack)
     if arguments.plan:
         deployment.preview(swarm)
     else:
+        delivery.prepare_nodes(stack)
         deployment.run(swarm, partial(confirm_on_terminal, is_confirmed=arguments.yes))
+        delivery.finish()
     return Exit.OK

@@ -5,10 +5,9 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.deploy.build.local_image import LocalImage
 from nodeagent.laptop.deploy.build.sources import Source, Sources
 from nodeagent.laptop.deploy.complete import images
@@ -27,12 +26,13 @@ if TYPE_CHECKING:
     from nodeagent.laptop.deploy.build.upload import Upload
 
 
-@frozen_dataclass
+@dataclass
 class Delivery:
     """One command's images. Its methods raise RefusedError and HostError."""
 
     target: DeployTarget
     swarm: SwarmListing
+    is_used: bool = False  # the stack needs something from the cluster's store
 
     def send(
         self, request: DeployRequest, project: Project, *, may_build: bool | None
@@ -78,18 +78,19 @@ class Delivery:
 
     def prepare_nodes(self, stack: StackSpecs) -> None:
         """Let the nodes fetch what is new, while the old tasks are still running."""
-        if any(references.stored_digests(each.spec) for each in stack.services):
+        if self.is_used:
             self._upload.prepare_nodes([each.service for each in stack.services])
 
-    def finish(self, stack: StackSpecs) -> None:
+    def finish(self) -> None:
         """Call this when the stack is deployed. Without it, unused images are kept for hours."""
-        if any(references.stored_digests(each.spec) for each in stack.services):
+        if self.is_used:
             self._upload.finish()
 
     @functools.cached_property
     def _upload(self) -> Upload:
         from nodeagent.laptop.deploy.build.upload import Upload  # slow to load
 
+        self.is_used = True
         return Upload(self.target.cluster, self.swarm)
 
     def _local_images(
@@ -101,9 +102,8 @@ class Delivery:
         from nodeagent.laptop.deploy.build import builder  # slow to load
 
         def platforms(*services: ServiceSpec) -> tuple[str, ...]:
-            return tuple(
-                sorted({f"linux/{it}" for s in services for it in sources.architectures(s)})
-            )
+            found = {it for each in services for it in sources.architectures(each)}
+            return tuple(f"linux/{each}" for each in sorted(found))
 
         cluster, found = self.target.cluster, {}
         if builders := _builders(stack, chosen):

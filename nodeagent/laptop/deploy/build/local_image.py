@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
+from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import JsonObject
 
@@ -29,7 +29,7 @@ class LocalImage:
     @property
     def platforms(self) -> list[JsonObject]:
         """As a service's placement lists them."""
-        configs = map(json.loads, self.configs)
+        configs = map(json_text.parse, self.configs)
         return [{"Architecture": each["architecture"], "OS": each["os"]} for each in configs]
 
 

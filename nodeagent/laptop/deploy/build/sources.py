@@ -42,17 +42,16 @@ class Sources:
             return source
         name, present = images.name_of(wanted), self.swarm.by_name.get(wanted.name)
         answer = answers.get(name)
-        running = (
-            present.template.image if present and images.has_same_name(wanted, present) else ""
-        )
-        if "@" in name or "@" in running:  # a registry that fails must not replace its own image
+        running = present if present and images.has_same_name(wanted, present) else None
+        # The image of a registry that fails must not be replaced by another.
+        if "@" in name or (running and "@" in running.template.image):
             return "registry"
         if answer and answer.found is not None:
             return "stored" if self._keeps_stored(wanted) else "registry"
         if wanted.build_policy != "never" and self.may_build is not False:
             return "build"
         # A database that was loaded on its node is not upgraded by what this computer has.
-        return "registry" if running and present and has_data(present) else "local"
+        return "registry" if running and has_data(running) else "local"
 
     def stored(self, wanted: ServiceSpec) -> SwarmService | None:
         """Return the present service if the store has its image, under the name in the file."""

@@ -112,13 +112,12 @@ class Upload:
             lambda it: self._node(it).call(upload_on_node.can_pull), self._ready_machines()
         )
         if old := [machine.name for machine, answer in answers.items() if answer is False]:
+            push = shell_command("nodeagent", "push", self.cluster.directory.path, "--upgrade")
             raise RefusedError(
                 [
                     f"nodeagent on {', '.join(old)} is too old to keep the images and directories "
                     "of a project. Upgrade it, and deploy again:",
-                    Fix(
-                        shell_command("nodeagent", "push", self.cluster.directory.path, "--upgrade")
-                    ),
+                    Fix(push),
                 ]
             )
 

@@ -173,14 +173,8 @@ def _compare(
         return replace(change, action="update", restarted=tasks)
     if not found and (present.is_paused or present.is_rolled_back):
         change = replace(change, action="update", reason="its last update has failed")
-    is_same_tag = present.template.image == change.service.template.image
-    if is_same_tag and seen.images[change.name].is_retagged:
-        return _forced(change, present, tasks, "a node has another image with that tag now")
-    if _is_stuck(present, change.service, seen):
-        return _forced(change, present, tasks, "none of its tasks has started")
-    is_scaled_down = change.service.replicas < present.replicas  # pending tasks are removed first
-    if not is_scaled_down and any(_is_abandoned(task, present) for task in tasks):
-        return _forced(change, present, tasks, "the Swarm has given up on a pending task")
+    if reason := _reason_to_restart_all(change, present, tasks, seen):
+        return _forced(change, present, tasks, reason)
     # Even without our update, a task that an earlier one has not reached yet is replaced.
     restarted = [task for task in tasks if _restarts(task, change, volumes.labelled, seen)]
     restarted_ids = {task.id for task in restarted}
@@ -189,6 +183,20 @@ def _compare(
         if reason := _reason_to_force(task, change, present):
             return _forced(change, present, tasks, reason)
     return replace(change, restarted=restarted, kept=kept)
+
+
+def _reason_to_restart_all(
+    change: ServiceChange, present: SwarmService, tasks: Sequence[SwarmTask], seen: Observation
+) -> str:
+    is_same_tag = present.template.image == change.service.template.image
+    if is_same_tag and seen.images[change.name].is_retagged:
+        return "a node has another image with that tag now"
+    if _is_stuck(present, change.service, seen):
+        return "none of its tasks has started"
+    is_scaled_down = change.service.replicas < present.replicas  # pending tasks are removed first
+    if not is_scaled_down and any(_is_abandoned(task, present) for task in tasks):
+        return "the Swarm has given up on a pending task"
+    return ""
 
 
 def _forced(
