@@ -26,6 +26,11 @@ def memfd_create(name: str) -> int:
     return _call_libc("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
+def syncfs(descriptor: int) -> None:
+    """Write all of a file system's changes to its disk; raises OSError. No Python has this one."""
+    _call_libc("syncfs", descriptor)
+
+
 def _call_libc(name: str, *arguments: int | bytes) -> int:
     import ctypes
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import JsonObject
+from nodeagent.core.json_text import JsonObject, nested_object
 
 RELEASE_LABEL = "nodeagent.release"  # of a config that stores a release: its number
 RESULT_LABEL = "nodeagent.release-result"
@@ -33,6 +33,12 @@ def listed_services(data: str) -> set[str]:
     """Return the names of the services in the `Data` of a release's config."""
     content = json_records.parse(_Services, release_text(data))
     return set(content.services) if content else set()
+
+
+def service_specs(data: str) -> list[JsonObject]:
+    """Return the specs of the services in the `Data` of a release's config."""
+    content = json_records.parse(_Services, release_text(data))
+    return [nested_object(each, "spec") for each in content.services.values()] if content else []
 
 
 def is_rollback(data: str) -> bool:

@@ -1,0 +1,1 @@
+"""Tests of nodeagent/machine/image_store/."""
