@@ -105,12 +105,13 @@ class Delivery:
             found = {it for each in services for it in sources.architectures(each)}
             return tuple(f"linux/{each}" for each in sorted(found))
 
-        cluster, found = self.target.cluster, {}
+        found = {}
         if builders := _builders(stack, chosen):
             users: dict[str, list[ServiceSpec]] = {}
             for name, each in builders.items():
                 users.setdefault(each.key, []).append(stack.by_name[name])
             asked = {key: platforms(*users[key]) for key in users}
+            cluster = self.target.cluster
             built = builder.build_images(project, asked, cluster.directory, cluster.say)
             found = {name: built[each.key] for name, each in builders.items()}
         find = functools.cache(builder.find_local_image)

@@ -64,6 +64,7 @@ class SimulatedSwarm:
         self.recorded = LocationHistory({}, ())  # which the agents keep
         self.full_disks: dict[str, str] = {}  # the mount point, by the node
         self.unloaded: dict[str, Collection[str]] = {}  # the nodes that lack an image
+        self.retagged: set[tuple[str, str]] = set()  # nodes, each with a service
         self.examined: list[str] = []  # the nodes that the last deployment has asked about images
         self.changes: list[list[str]] = []  # of the last deployment, by the request
         self.runs: list[str] = []  # the service of each task that has started
@@ -196,7 +197,10 @@ class SimulatedSwarm:
         for node in requests.keys() - self.silent:
             self.examined.append(node)
             found = {
-                service: self._contents_of(request.image)
+                service: replace(
+                    self._contents_of(request.image),
+                    is_retagged=(node, request.compared_service) in self.retagged,
+                )
                 for service, request in requests[node].items()
                 if request.may_pull or node not in self.unloaded.get(request.image, ())
             }
