@@ -48,6 +48,16 @@ def commands() -> list[str]:
     return [line.partition("  #")[0].rstrip() for line in "".join(blocks).splitlines()]
 
 
+def copy_project(target: Path) -> None:
+    """Copy this checkout, without what its commands have made."""
+    anywhere = shutil.ignore_patterns(".git", ".venv", ".*_cache", "dist", "__pycache__")
+
+    def left_out(directory: str, names: list[str]) -> set[str]:
+        return anywhere(directory, names) | ({"build"} if Path(directory) == PROJECT else set())
+
+    shutil.copytree(PROJECT, target, symlinks=True, ignore=left_out)
+
+
 def bare(suite: str, root: Path) -> None:
     """Make a minimal Debian in the directory `root`, with this project in /root/nodeagent.
 
@@ -58,8 +68,7 @@ def bare(suite: str, root: Path) -> None:
     options = [f"--aptopt={option}" for option in apt_options()]
     command = ["mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory", *options]
     host.run(*command, suite, root, mirror.line(suite), timeout_s=900)
-    left_out = shutil.ignore_patterns(".git", ".venv", ".*_cache", "build", "dist", "__pycache__")
-    shutil.copytree(PROJECT, root / "root/nodeagent", symlinks=True, ignore=left_out)
+    copy_project(root / "root/nodeagent")
     for name in ("/etc/resolv.conf", "/etc/hosts"):
         shutil.copy(name, root / name[1:])
     if authorities := os.environ.get("PIP_CERT"):

@@ -52,7 +52,11 @@ def run(tree: Path, *words: str, **environment: str) -> None:
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the project in which somebody has followed the page, and linted it."""
-    left_out = shutil.ignore_patterns(".git", ".venv", ".*st_cache", "build", "dist", "__pycache__")
+    anywhere = shutil.ignore_patterns(".git", ".venv", ".*st_cache", "dist", "__pycache__")
+
+    def left_out(directory: str, names: list[str]) -> set[str]:
+        return anywhere(directory, names) | ({"build"} if Path(directory) == PROJECT else set())
+
     tree = tmp_path_factory.mktemp("copy") / "tree"
     shutil.copytree(PROJECT, tree, symlinks=True, ignore=left_out)
     follow("Add a check", tree)
