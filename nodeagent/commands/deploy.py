@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import seconds
-from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.cluster_argument import find_cluster, open_cluster
 from nodeagent.commands.parser import add_command
 from nodeagent.core.advice import Say
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
@@ -30,9 +30,17 @@ PLAN_HELP = "show what would be done, without changing the stack; a node may pul
 def add_to(commands: Any) -> None:
     parser = add_command(commands, "deploy", run, example="nodeagent deploy demo stack.yaml")
     parser.allows_options_between_positionals = True
-    add_cluster_argument(parser)
-    about = "a Compose file; several files are merged as Compose merges them"
-    parser.add_argument("files", type=Path, nargs="+", metavar="FILE", help=about)
+    about = "the cluster directory (default: $NODEAGENT_CLUSTER, or the only one in this directory)"
+    parser.add_argument("directory", type=Path, nargs="?", metavar="CLUSTER", help=about)
+    about = (
+        "a Compose file; several files are merged as Compose merges them (default: the files of "
+        "the stack's last release, or else those that Compose finds)"
+    )
+    parser.add_argument("files", type=Path, nargs="*", metavar="FILE", help=about)
+    about = "another way to specify a FILE, as in Compose; can be repeated"
+    parser.add_argument(
+        "-f", "--file", type=Path, action="append", default=[], metavar="FILE", help=about
+    )
     about = (
         "the stack's name (default: `name` in the file, or else the name of the file's directory)"
     )
@@ -100,6 +108,12 @@ def logins_for(stack: StackSpecs, cluster: RemoteCluster) -> dict[str, str]:
 def run(arguments: argparse.Namespace) -> int:
     if arguments.json and (arguments.print_fixes or not arguments.plan):
         raise UsageError("--json prints the plan: use it with --plan, and without --print-fixes")
+    _sort_operands(arguments)
+    if not arguments.files:
+        from nodeagent.laptop.deploy.selection import choose_files
+
+        found = choose_files(dict(os.environ), arguments.env_file)
+        arguments.files, arguments.env_file = found.files, found.env_files
     if arguments.print_fixes:
         from nodeagent.laptop.deploy.translate.fixes import override_file
 
@@ -123,6 +137,18 @@ def run(arguments: argparse.Namespace) -> int:
             (cluster.say_aside or cluster.say)(warning)
         raise
     return Exit.OK
+
+
+def _sort_operands(arguments: argparse.Namespace) -> None:
+    """Set `directory` and `files`. argparse takes the first word for the cluster in any case."""
+    first = arguments.directory
+    is_file = first is not None and not os.path.isdir(first)
+    if is_file and (os.path.exists(first) or first.suffix in (".yaml", ".yml", ".json")):
+        arguments.directory, arguments.files = None, [first, *arguments.files]
+    if arguments.files and arguments.file:
+        raise UsageError("the order of the files is unclear: write -f before each of them, or none")
+    arguments.files = arguments.files or arguments.file
+    arguments.directory = arguments.directory or find_cluster()
 
 
 def _read_project(arguments: argparse.Namespace) -> Project:
