@@ -12,6 +12,7 @@ import contextlib
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from glob import escape, iglob
 from pathlib import Path
 
 from nodeagent.core.advice import Say, advise
@@ -22,6 +23,7 @@ from nodeagent.laptop.ignore_patterns import (
     GITIGNORE,
     Private,
     Wildcard,
+    added_patterns,
     append,
     docker_pattern,
     git_pattern,
@@ -78,6 +80,40 @@ def keep_stack_out(files: Files, secret_files: Sequence[Path], base: Path, say: 
     changed += keep_out_of_images(files, secret_files, base)
     report("the files with the stack's secrets", changed, say)
     _warn_if_tracked(files, secret_files, say)
+
+
+def keep_out_of_builds(
+    files: Files,
+    paths: Sequence[Private],
+    base: Path,
+    contexts: Iterable[tuple[Path, Path | None]],
+    say: Say,
+) -> None:
+    """Ignore these paths, and what earlier commands have ignored, in the contexts of a build.
+
+    Each context comes with its Dockerfile, whose own ignore file replaces the context's. `base` is
+    the stack's directory. Raises HostError, and then nothing may be built.
+    """
+    changed = []
+    for written, dockerfile in dict.fromkeys(contexts):
+        context = Path(os.path.realpath(written))
+        earlier = _ignored_earlier(files, [context, base, Path.cwd()])
+        private = dict.fromkeys(map(_real, [*paths, *earlier]))
+        inside = [path for path in private if path.parent.is_relative_to(context)]
+        patterns = [docker_pattern(path, context) for path in inside]
+        ignore_files = [context / DOCKERIGNORE]
+        if dockerfile:  # Docker also finds `dockerfile`
+            names = [f"{name}{DOCKERIGNORE}" for name in (dockerfile.name, dockerfile.name.lower())]
+            ignore_files += filter(files.exists, map(dockerfile.with_name, names))
+        for file in ignore_files if files.exists(context) else ():
+            changed += append(files, file, patterns)
+    report("the files with keys or secrets", changed, say)
+
+
+def private_in(files: Files, directory: Path, globs: Sequence[str]) -> list[Private]:
+    """Return what no image may contain of a directory of ours: all, unless it is also a project."""
+    keys = [Wildcard(directory, glob) for glob in globs]
+    return [*keys] if _has_application(files, directory) else [directory, *keys]
 
 
 def with_temporary(path: Path) -> list[Private]:
@@ -150,6 +186,38 @@ def _secret_files(files: Files, project: Path) -> list[Path]:
     return find_secret_files(
         [project / name for name in env_files], [project / name for name in stack_files]
     )
+
+
+def _ignored_earlier(files: Files, directories: Iterable[Path]) -> Iterator[Private]:
+    """Yield the keys, user-data and backups that we have added to a `.dockerignore` around here."""
+    real = [Path(os.path.realpath(each)) for each in directories]
+    around = [each for it in real for each in _directories_above(files, it / DOCKERIGNORE, it)]
+    for directory in dict.fromkeys([*real, *around]):
+        for pattern in added_patterns(files.read(directory / DOCKERIGNORE) or ""):
+            parent, _, name = pattern.lstrip("/").rpartition("/")
+            found: list[Private] = [*_matching(directory, pattern.lstrip("/"))]
+            if "*" in name:
+                found = [Wildcard(each, name) for each in _matching(directory, parent)]
+            yield from (path for path in found if _is_ours(files, path))
+
+
+def _matching(directory: Path, pattern: str) -> list[Path]:
+    """Return the existing paths for a line in which `?` stands for a special character."""
+    return list(map(Path, iglob(os.path.join(escape(str(directory)), pattern))))
+
+
+def _is_ours(files: Files, path: Private) -> bool:
+    """Tell our lines from the user's, such as `dist`, which another Dockerfile may need.
+
+    We have added ours to a `.gitignore` too, or else it is a cluster directory with its own.
+    """
+    for directory in _upwards(path.parent):
+        text = (
+            files.read(directory / GITIGNORE) if os.access(directory / GITIGNORE, os.R_OK) else ""
+        )
+        if git_pattern(path, directory) in added_patterns(text or ""):
+            return True
+    return isinstance(path, Path) and os.path.isfile(path / "secrets.json")
 
 
 def _warn_if_tracked(files: Files, paths: Sequence[Private], say: Say) -> None:

@@ -65,6 +65,13 @@ def append(files: Files, file: Path, patterns: Iterable[str], comment: str = COM
     return [file]
 
 
+def added_patterns(text: str) -> list[str]:
+    """Return the lines that `append` has written, and any that the user has put right below."""
+    blocks = re.findall(rf"(?m)^{re.escape(COMMENT)}\r?\n((?:[^#\r\n].*\n?)*)", text)
+    lines = [line.strip() for block in blocks for line in block.splitlines()]
+    return [line for line in lines if line and not line.startswith("!")]
+
+
 def _split(path: Private, base: Path) -> tuple[str, str]:
     """Return a path relative to `base`, as a literal beginning and a glob."""
     if isinstance(path, Wildcard):

@@ -380,12 +380,18 @@ class ClusterDirectory:
     def ignore_keys(self, say: Say) -> None:
         """Keep the keys out of git, and the directory out of images that are built around it."""
         from nodeagent.laptop import ignore_files, ignore_patterns  # not for the daily commands
-        from nodeagent.machine.linux.files import TEMPORARY_FILES
 
-        globs = [*(line.lstrip("/") for line in FILES_WITH_KEYS), TEMPORARY_FILES]
+        globs = key_globs()
         ignore_files.keep_directory_out(self.files, "the cluster's keys", self.path, globs, say)
         file, comment = self.path / ignore_patterns.GITIGNORE, "# ssh-keygen -R leaves this."
         ignore_patterns.append(self.files, file, [_OLD_KNOWN_HOSTS], comment)
+
+
+def key_globs() -> list[str]:
+    """Return the names of the files in a cluster directory that may contain keys."""
+    from nodeagent.machine.linux.files import TEMPORARY_FILES
+
+    return [*(line.lstrip("/") for line in FILES_WITH_KEYS), TEMPORARY_FILES]
 
 
 def shared_settings(node: Cluster) -> Cluster:

@@ -90,7 +90,6 @@ def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
         yield
     except (
         tarfile.TarError,
-        subprocess.CalledProcessError,
         OSError,
         EOFError,
         ValueError,
@@ -109,7 +108,7 @@ def _open_member(file: tarfile.TarFile, name: str) -> IO[bytes]:
 
 
 @contextlib.contextmanager
-def _readable_layer(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
+def readable_layer(layer: IO[bytes], scratch: Path | None) -> Iterator[IO[bytes]]:
     """Yield a layer in a form that tarfile reads; `scratch` is a directory for large files."""
     is_zstd = layer.read(len(_ZSTD_MAGIC)) == _ZSTD_MAGIC
     layer.seek(0)
@@ -123,6 +122,8 @@ def _readable_layer(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
             subprocess.run(["zstd", "-dc"], stdin=packed, stdout=tree, check=True)
         except FileNotFoundError as error:
             raise ValueError("it is packed with zstd: apt-get install zstd") from error
+        except subprocess.CalledProcessError as error:
+            raise ValueError("zstd cannot decompress it") from error
         tree.seek(0)
         yield tree
 
@@ -130,7 +131,7 @@ def _readable_layer(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
 def _copy_program(layer: IO[bytes], candidates: Collection[str], target: Path) -> bool:
     """Copy the file at one of these paths out of a layer; return False if it has none."""
     with (
-        _readable_layer(layer, target.parent) as plain,
+        readable_layer(layer, target.parent) as plain,
         tarfile.open(fileobj=plain, mode="r|*") as tree,
     ):
         for entry in tree:

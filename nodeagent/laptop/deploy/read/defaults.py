@@ -15,7 +15,7 @@ def fill_in(model: Entry, variables: Mapping[str, str]) -> None:
     for service in services:
         _fill_in_service(service)
         if "build" in service:
-            _fill_in_build(service["build"], variables)
+            fill_in_build(service["build"], variables)
     if any("default" in service.get("networks", ()) for service in services):
         model.setdefault("networks", {}).setdefault("default", {})
     for network in model.get("networks", {}).values():
@@ -73,7 +73,7 @@ def _implied_dependencies(service: Entry) -> Iterator[tuple[str, Entry]]:
             yield source.partition(":")[0], {}
 
 
-def _fill_in_build(build: Entry, variables: Mapping[str, str]) -> None:
+def fill_in_build(build: Entry, variables: Mapping[str, str]) -> None:
     if "dockerfile_inline" not in build:
         build.setdefault("dockerfile", "Dockerfile")
     for name, value in build.pop("args", {}).items():

@@ -16,7 +16,7 @@ from nodeagent.laptop.deploy.read import defaults, values
 from nodeagent.laptop.deploy.read.contents import read_content, with_env_files
 from nodeagent.laptop.deploy.read.merge import unique_items
 from nodeagent.laptop.deploy.read.nodes import Node, Scope
-from nodeagent.laptop.deploy.read.project import KeyPath, Place, Project
+from nodeagent.laptop.deploy.read.project import Build, KeyPath, Place, Project
 from nodeagent.laptop.deploy.read.secrets import (
     describe_broken_urls,
     has_secrets,
@@ -32,7 +32,7 @@ NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 
 _STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-#: These keys of a service have no effect in a Swarm, so a wrong value in them cannot matter.
+#: A wrong value in these keys of a service does not matter to a Swarm. See also `Build`.
 _UNUSED_KEYS = ("build", "develop", "expose")
 _TEMPLATE = re.compile(r"(?i)(?<![a-z])(example|sample|template|dist)(?![a-z])")
 _ZERO_KEYS = re.compile(r"mem\w*|\w*size|delay|monitor")  # sizes and durations, which are texts
@@ -92,6 +92,7 @@ def read_project(
         secret_files=secret_files(model, sources.use, secrets),
         secrets=secrets,
         url_warnings=url_warnings,
+        builds=output.builds,
     )
 
 
@@ -158,6 +159,7 @@ class _Output:
     local_mounts: dict[tuple[str, str], str] = field(default_factory=dict)
     local_devices: dict[str, str] = field(default_factory=dict)
     inactive_services: list[str] = field(default_factory=list)
+    builds: dict[str, Build] = field(default_factory=dict)
 
     def write_project(
         self, tree: Node, profiles: Collection[str], variables: Mapping[str, str]
@@ -178,6 +180,8 @@ class _Output:
                 entries[section] = self._read_resources(node, section, needless)
         for key, service in active.items():
             self._find_local_mounts(key, service)
+        for key, service in services.items():
+            self._read_build(key, service)
         for key, volume in tree.get("volumes", {}).items():
             self._find_local_device(key, volume)
         model: dict[str, Any] = self._write(tree.with_value(entries), ())
@@ -197,6 +201,15 @@ class _Output:
             if content is not None and (section, key) not in needless:
                 self.contents[section, key] = content
         return node.with_value(entries)
+
+    def _read_build(self, key: str, service: Node) -> None:
+        build = _with_context(service).child("build")
+        if build is None:
+            return
+        section = _Output()._write(build, ("services", key, "build"))
+        defaults.fill_in_build(section, build.scope.variables)
+        problems = [problem for node in build.walk() for problem in node.problems]
+        self.builds[key] = Build(section, _with_subject(problems, ("services", key)))
 
     def _find_local_mounts(self, key: str, service: Node) -> None:
         mounts = service.child("volumes")

@@ -391,7 +391,7 @@ _BUILD = _record(
         "labels": _SETTINGS,
         "secrets": _FILE_REFERENCES,
         "shm_size": size,
-        "ssh": lambda node: node,
+        "ssh": _assignments(_or_null(path)),
         "ulimits": _named(_ulimit),
     }
 )

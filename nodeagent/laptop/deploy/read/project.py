@@ -25,6 +25,14 @@ class Place:
 
 
 @frozen_dataclass
+class Build:
+    """A service's `build`. Its problems count only if the image is built."""
+
+    section: dict[str, Any] = field(repr=False)  # in the form of `Project.model`
+    problems: Sequence[Problem] = ()
+
+
+@frozen_dataclass
 class Project:
     """The merged files. Nothing may be deployed if there are problems."""
 
@@ -50,6 +58,8 @@ class Project:
     secret_files: Sequence[Path] = ()  # those of secrets, and env files with passwords
     secrets: Collection[str] = field(default=(), repr=False)  # the values to mask in all output
     url_warnings: Sequence[str] = ()  # those of `notes` that may explain why a service fails
+    #: Of inactive services too, since another build may use their image as a context.
+    builds: Mapping[str, Build] = field(default_factory=dict)
 
     def place(self, *keys: str | int) -> Place:
         """Return where a value was last set, or else where its nearest parent was."""
