@@ -14,10 +14,11 @@ BUDGETS_S: Mapping[str, int] = {
     "laptop": 420,
     "diagnose": 400,
     "machine_life": 400,
-    "volumes": 370,
     FIRST: 270,  # beside the contract tests
     "applications": 270,
+    "volumes": 220,
     "adoption": 210,
+    "repository": 150,
     "installation": 130,
     "classic": 80,
     "engines": 60,

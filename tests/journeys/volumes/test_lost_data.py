@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig import pages
-from tests.lab.rig.data_disks import Disk
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios import absent_disks, backups, shop, volumes
-from tests.lab.scenarios.bind_mounts import Database
+from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner, query
 
 PAGE = "restore.md"
@@ -93,29 +90,6 @@ def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner
     wait_until(lambda: not server.sh("docker volume ls -qf name=site"), 60, "the blocked one to go")
 
 
-def test_a_database_waits_for_a_disk_that_is_absent_after_a_reboot(owner: Owner) -> None:
-    *_, name = (name for name in owner.machines if name.startswith("worker"))
-    worker, server = owner[name], owner[name.replace("worker", "server")]
-    server.sh(f"docker service update --detach --constraint-add node.hostname=={name} db")
-    disk = Disk.add(worker, "/mnt/data")
-    stack = Database(owner, "disk", disk.mount_point)
-    stack.deploy(worker)
-    with stack.writing(worker) as writes:
-        absent_disks.wait_recorded(disk)
-
-    earlier = stack.started_containers(worker)
-    disk.detach()
-    worker.reboot()
-    worker.wait_booted(180)
-    assert query(worker, ROWS) == "kept", "the node's other database runs"
-    finding = absent_disks.check_fault(stack, disk, earlier)
-
-    disk.attach()
-    volumes.follow_fix(owner, server, finding)
-    assert writes.rows <= stack.rows(worker)
-    absent_disks.wait_no_fault(owner)
-
-
 def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
     *_, name = (name for name in owner.machines if name.startswith("worker"))
     worker, server = owner[name], owner[name.replace("worker", "server")]
@@ -126,25 +100,3 @@ def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
     assert "node.labels.nodeagent.data.site_database==true" in said
     start = f"docker run --rm --network none -v site_database:/data {cluster.BOX_IMAGE} true 2>&1"
     assert "_data.has-moved" in worker.sh(start, check=False)
-
-
-def test_no_row_is_lost_by_a_rename_or_by_an_update_in_the_images_volume(owner: Owner) -> None:
-    """The two stacks are deployed at the same time, because each deployment mostly waits."""
-    with ThreadPoolExecutor() as pool:
-        update = pool.submit(update_in_the_images_volume, owner)
-        said = owner.laptop.must(shop.write(owner))
-        [node] = [each for name, each in owner.machines.items() if f"will be on {name}" in said]
-        shop.rename_under_a_client(owner, node, "postgres")
-        update.result()
-
-
-def update_in_the_images_volume(owner: Owner) -> None:
-    """The file's volume is one directory too high, so the rows are in the image's own."""
-    mount = "database:/var/lib/postgresql"
-    owner.laptop.must(shop.write(owner, stack="wiki", mount=mount))
-    node = shop.node_of(owner, "wiki")
-    query(node, "CREATE TABLE words AS SELECT 'kept' AS word", "wiki_db")
-    old = volumes.container(node, "wiki_db")
-    owner.laptop.must(shop.write(owner, stack="wiki", mount=mount, release=2))
-    assert volumes.container(node, "wiki_db") != old
-    assert query(node, ROWS, "wiki_db") == "kept"

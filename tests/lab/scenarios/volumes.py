@@ -57,18 +57,19 @@ class Owner:
         *,
         flavour: str = "trixie",
         for_wireguard: bool = False,
+        stand_ins: Sequence[str] = (POSTGRES,),
         prepare: Callable[[Machine], None] = lambda _machine: None,
     ) -> None:
         """Boot plain machines with the images that they would pull; list them in machines.txt.
 
-        WireGuard needs machines with their own kernel. They are slow, and get no PostgreSQL.
+        WireGuard needs machines with their own kernel. They are slow, and get no `stand_ins`.
         """
         sources = [repositories.nftables_source(self.lab)]
         archives = [images.box_archive()]
         if for_wireguard:
             sources.append(repositories.wireguard_source(self.lab))
         else:
-            archives.append(standin_images.archive(POSTGRES))
+            archives += map(standin_images.archive, stand_ins)
         packages = self.lab.serve(images.repository(PACKAGES, "trixie"), "restic")
         lines = []
         for name, number in numbers.items():

@@ -1,0 +1,1 @@
+"""The images and directories that a cluster keeps itself."""
