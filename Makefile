@@ -48,7 +48,7 @@ journeys: venv  ## the rest of the gate: all other journeys, and the slow contra
 campaign: venv  ## one of docs/campaigns.md, up to 45 minutes: make campaign NAME=crashes (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)
 
-bench: venv  ## measure: docs/benchmarks.md (needs root; 50 minutes, or less: make bench PARTS=daily DELAY=50 ROUNDS=1)
+bench: venv  ## measure: docs/benchmarks.md (needs root; an hour, or less: make bench PARTS=daily DELAY=50 ROUNDS=1)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(DELAY),--delay-ms $(DELAY)) \
 		$(if $(ROWS),--rows $(ROWS)) $(if $(SIZES),--sizes $(SIZES))
 

@@ -7,8 +7,9 @@ usage() {
     cat >&2 <<'END'
 usage: tools/smoke_test.sh --yes [--program FILE] [--settings FILE]
 
-Run it only on a disposable machine, as a user with passwordless sudo. It starts sshd, adds a key
-to your authorized_keys, installs nodeagent and restarts Docker, and it undoes none of this.
+Run it only on a disposable machine, as a user who has passwordless sudo and can run `docker buildx`.
+It starts sshd, adds a key to your authorized_keys, installs nodeagent and restarts Docker, and it
+undoes none of this.
 
   --yes            confirm that this machine is disposable
   --program FILE   test this single-file release (default: install the checkout with pipx)
@@ -90,7 +91,10 @@ allow_ssh_login
 # The source address of the default route. No packet is sent.
 address=$(ip -4 -oneline route get 192.0.2.1 | sed -E 's/.* src ([0-9.]+).*/\1/')
 echo "server1 $(id -un)@$address" >machines.txt
-sed -n '/^# hello.yaml$/,/^```$/p' "$checkout/README.md" | sed '$d' >hello.yaml
+for file in Dockerfile compose.yaml; do
+    sed -n "/^# $file\$/,/^\`\`\`\$/p" "$checkout/README.md" | sed '$d' >$file
+done
+echo 'Hello, world' >index.html
 if [[ $settings ]]; then
     mkdir -m 700 demo
     cp "$settings" demo/cluster.yaml
@@ -99,7 +103,7 @@ fi
 set -x
 # No firewall can be between this machine and itself, hence --open.
 nodeagent bootstrap demo machines.txt --open --yes
-nodeagent deploy demo hello.yaml
+nodeagent deploy
 answer=$(curl --silent --show-error --fail --max-time 20 "http://$address")
 [[ $answer == 'Hello, world' ]]
 nodeagent status demo

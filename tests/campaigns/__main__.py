@@ -36,6 +36,7 @@ LONGEST = {
     "directories": ("test_databases", "test_trees"),
     "drains": ("test_drain", "test_moves"),
     "engines": ("test_engine_options", "test_image_gc", "test_classic_cluster"),
+    "images": ("test_failed_uploads", "test_without_the_laptop", "test_restored_cluster"),
     "installation": ("test_install_ways", "test_public_addresses", "test_bootstrap_obstacles"),
     "laptop_commands": ("test_adopt", "test_daily_commands", "test_screens"),
     "manual_and_build": ("test_production", "test_quick_start", "test_readme"),

@@ -1,6 +1,7 @@
 """pipx installs nodeagent outside the checkout, and that installation follows the README.
 
-The laptop has no `docker`, and its reader has one machine. The git URL installs the last commit.
+The laptop has no `docker` until a deployment needs it, and its reader has one machine. The git URL
+installs the last commit.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from tests.journeys.readme.conftest import (
     README,
     TIMEOUT_S,
     booted,
-    deploy_application,
+    create_cluster,
     new_machines,
 )
 from tests.lab.clusters import cluster
 from tests.lab.rig import releases
 from tests.lab.rig.host import prepare, run
 from tests.lab.rig.pages import Command, File
-from tests.lab.standins import docker_client
+from tests.lab.standins import docker_client, laptop_docker
 from tests.lab.standins.reader import Reader
 
 #: What the README shows for four machines, and what is printed for one.
@@ -60,7 +61,13 @@ def test_an_installation_by_pipx_runs_the_quick_start(lab, tmp_path, source):
         assert laptop.must("readlink -f $(command -v nodeagent)").startswith(str(python.parent))
 
         reader = Reader(laptop, map(for_one_machine, steps), TIMEOUT_S)
-        deploy_application(reader, nodes)
+        create_cluster(reader, nodes)
         assert releases.version_on(nodes[0]) == __version__
+        said = laptop.type("nodeagent deploy")
+        assert ("Traceback" in said, said.endswith("exit 0")) == (False, False)
+        with laptop_docker.running(laptop):
+            reader.follow(before="nodeagent push")
+        (tmp_path / "bin/docker").unlink()
+        docker_client.hide(tmp_path / "bin")
         reader.follow()
         assert not nodes[0].sh("command -v nodeagent", check=False)

@@ -16,6 +16,7 @@ from tests.lab.rig import images, pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import volumes
+from tests.lab.standins.reader import Reader
 from tools import terminal_svg
 
 README = "../README.md"
@@ -29,11 +30,17 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
         yield machines
 
 
-def test_the_readme_turns_on_backups(lab: Lab, nodes: list[Machine], tmp_path: Path) -> None:
-    home, bucket = tmp_path / "home", tmp_path / "bucket"
-    home.mkdir()
+@pytest.fixture
+def reader(lab: Lab, nodes: list[Machine], tmp_path: Path) -> Iterator[Reader]:
+    with new_reader(lab, nodes, tmp_path / "home") as made:
+        yield made
+
+
+def test_the_readme_turns_on_backups(
+    lab: Lab, nodes: list[Machine], reader: Reader, tmp_path: Path
+) -> None:
+    bucket = tmp_path / "bucket"
     bucket.mkdir()
-    reader = new_reader(lab, nodes, home)
     laptop = reader.laptop
     packages = lab.serve(images.repository(volumes.PACKAGES, "trixie"), "restic")
     for node in nodes:

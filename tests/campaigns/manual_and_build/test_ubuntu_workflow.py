@@ -2,7 +2,7 @@
 
 The lab reaches neither PyPI nor Docker Hub. So its run differs from GitHub's in three ways:
 `--program` replaces pipx and the build, `--settings` selects the lab's Consul, and the machine
-already has a stand-in for `caddy:2`. The Engine is Debian's.
+already has a stand-in for the base image. The Engine is Debian's.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import yaml
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.rig import conda
+from tests.lab.rig import conda, images
 from tests.lab.rig.host import run
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.standins import repositories, standin_images
+from tests.lab.standins import laptop_docker, repositories
 
 WORKFLOW = cluster.PROJECT / ".github/workflows/ubuntu.yml"
 SCRIPT = "tools/smoke_test.sh"
@@ -71,8 +71,16 @@ def test_the_workflows_command_passes_on_debian(lab: Lab, runner: Machine) -> No
         "/srv/cluster.yaml", yaml.safe_dump({"consul": cluster.cluster_file(lab)["consul"]})
     )
     runner.sh(f"curl -sSf -o /srv/nodeagent.pyz {lab.serve(cluster.release())}")
-    caddy = lab.serve(standin_images.archive("caddy:2"))
-    runner.sh(f"curl -sSf {caddy} | docker load", timeout_s=TIMEOUT_S)
+    plugins = "/usr/local/lib/docker/cli-plugins"
+    runner.sh(
+        f"""curl -sSf {lab.serve(images.box_archive())} | docker load
+        docker tag {images.BOX_IMAGE} {laptop_docker.BASE_IMAGE}
+        mkdir -p {plugins}
+        curl -sSf -o {plugins}/docker-buildx {lab.serve(conda.buildx())}
+        curl -sSf -o {plugins}/docker-compose {lab.serve(conda.compose())}
+        chmod +x {plugins}/*""",
+        timeout_s=TIMEOUT_S,
+    )
 
     command += " --program /srv/nodeagent.pyz --settings /srv/cluster.yaml"
     as_runner = ("runuser", "--login", "runner", "--command", f"cd /srv/checkout && {command} 2>&1")

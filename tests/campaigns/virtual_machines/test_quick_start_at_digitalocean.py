@@ -1,8 +1,8 @@
 """The quick start at DigitalOcean, as printed, to an application that answers.
 
 server1 is a virtual machine with the provider's datasource; of these machines only it has IPVS, by
-which `ingress` passes requests on. No registry is in reach, so the machines are handed nftables,
-Consul's image and a stand-in for `caddy:2`.
+which `ingress` passes requests on. No registry is in reach, so the machines are handed nftables
+and Consul's image, and the laptop a base image.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.standins import owners_account, standin_images
+from tests.lab.standins import laptop_docker, owners_account
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader, asking
 
@@ -32,7 +32,7 @@ def steps() -> list[pages.Command | pages.File]:
     readme = pages.readme_steps()
     application = [
         replace(step, text=step.text.replace("192.0.2.11", "$ip"))
-        for step in readme[position(readme, "# hello.yaml") : position(readme, "nodeagent push")]
+        for step in readme[position(readme, "# Dockerfile") : position(readme, "nodeagent push")]
     ]
     link = position(own, "ip=$(doctl") + 1
     return [*own[:link], *application, *own[link:]]
@@ -61,14 +61,10 @@ def run_the_application(
     stop_background_jobs(server)
     lab = reader.laptop.lab
     [manager] = [node for node in nodes if node.name == "server2"]
-    caddy = lab.serve(standin_images.archive("caddy:2"))
-    for node in nodes:
-        if node is not server:
-            node.sh(f"curl -sSf {caddy} | docker load", timeout_s=600)
     # Emulated, it is too slow for tasks and for the Swarm's 5 s, and only passes requests on.
     server.sh("docker swarm update --dispatcher-heartbeat 1m")
     server.sh(f"docker node update --availability pause {server.name}")
-    reader.follow(before="sed -i")
+    reader.follow(before="Hello again")
     replicas = "docker service ls --format {{.Replicas}}"
     server.wait(lambda: manager.sh(replicas, check=False) == "3/3", "three tasks")
     with asking(lab, address) as answers:
@@ -94,9 +90,11 @@ def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
         server = account.machine("server1")
         assert isinstance(server, Droplet)
         server.wait_cloud_init()  # which takes an emulated machine longer than `bootstrap` waits
-        reader.follow(before="# hello.yaml")
+        reader.follow(before="# Dockerfile")
         address = server.metadata["interfaces"]["public"][0]["ipv4"]["ip_address"]
-        run_the_application(reader, account.machines.values(), server, address, "create worker2")
+        nodes = account.machines.values()
+        with laptop_docker.running(reader.laptop):
+            run_the_application(reader, nodes, server, address, "create worker2")
 
         reader.follow(before="status --cluster")
         worker = account.machine("worker2")

@@ -1,6 +1,6 @@
 """The README's four machines, and its reader, who has got as far as an application that answers.
 
-No registry is in reach, so the machines are handed Consul's image and a stand-in for `caddy:2`.
+No registry is in reach, so the machines are handed Consul's image, and the laptop a base image.
 Neither is Docker's repository, so the cluster's directory chooses Debian's packages.
 """
 
@@ -13,11 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, Lab, Machine
-from tests.lab.standins import owners_account, repositories, standin_images
+from tests.lab.standins import laptop_docker, owners_account, repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader
@@ -79,23 +78,24 @@ def booted(lab: Lab, nodes: list[Machine], home: Path) -> Laptop:
     return Laptop(lab, home, environment)
 
 
-def deploy_application(reader: Reader, nodes: list[Machine]) -> None:
-    """Follow the README until the application answers."""
+def create_cluster(reader: Reader, nodes: list[Machine]) -> None:
+    """Follow the README until its first deployment."""
     reader.follow(before="nodeagent bootstrap")
     for machine in nodes:
         assert machine.wait_booted(TIMEOUT_S) == "running"
         has_docker = bool(machine.sh("command -v dockerd", check=False))
         assert has_docker == (machine.name != WITHOUT_DOCKER)
-    reader.follow(before="# hello.yaml")
-    image = reader.laptop.lab.serve(standin_images.archive("caddy:2"))
-    cluster.on_all(nodes, f"curl -sSf {image} | docker load")
-    reader.follow(before="sed -i")
+    reader.follow(before="nodeagent deploy")
 
 
-def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Reader:
+@contextlib.contextmanager
+def new_reader(lab: Lab, nodes: list[Machine], home: Path) -> Iterator[Reader]:
+    """Follow the README until the application answers."""
     reader = Reader(booted(lab, nodes, home), README, TIMEOUT_S)
-    deploy_application(reader, nodes)
-    return reader
+    create_cluster(reader, nodes)
+    with laptop_docker.running(reader.laptop):
+        reader.follow(before="Hello again")
+        yield reader
 
 
 @pytest.fixture(scope="package")
@@ -105,5 +105,8 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
 
 
 @pytest.fixture(scope="package")
-def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
-    return new_reader(lab, nodes, tmp_path_factory.mktemp("readme"))
+def reader(
+    lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Reader]:
+    with new_reader(lab, nodes, tmp_path_factory.mktemp("readme")) as made:
+        yield made

@@ -99,8 +99,10 @@ def test_only_public_ports_of_ingress_answer_a_stranger(
     lab: Lab, reader: Reader, nodes: list[Machine]
 ) -> None:
     push_with_public_ports(reader)
-    create = "service create --detach --no-resolve-image --name admin --publish 8080:80"
-    reader.laptop.must(f"{DOCKER} {create} caddy:2 caddy respond --listen :80 admin")
+    template = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
+    image = nodes[0].sh(f"docker service inspect -f {template} hello_web")
+    create = "service create --detach --no-resolve-image --init --name admin --publish 8080:80"
+    reader.laptop.must(f"{DOCKER} {create} {image}")
     wait_answers(lab, 80)
     wait_answers(nodes[-1], 8080)
     assert not [at for at in ADDRESSES.values() if fetches(lab, f"http://{at}:8080")]

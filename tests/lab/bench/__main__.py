@@ -14,7 +14,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.lab.bench import agent_load, daily, measurements, owner_waits, thousand_workers
+from tests.lab.bench import (
+    agent_load,
+    daily,
+    edit_to_answer,
+    measurements,
+    owner_waits,
+    thousand_workers,
+)
 from tests.lab.bench.measurements import Table
 from tests.lab.clusters import cluster
 from tests.lab.rig.fixtures import TESTS
@@ -37,6 +44,7 @@ class Options:
     sizes: list[str]
     services: int
     limit_s: float
+    image_mb: int
 
 
 def measure_daily(lab: Lab, options: Options) -> Iterator[Table]:
@@ -49,6 +57,10 @@ def measure_daily(lab: Lab, options: Options) -> Iterator[Table]:
         deadline=time.monotonic() + options.limit_s,
     )
     return daily.measure(lab, selection)
+
+
+def measure_edit(lab: Lab, options: Options) -> Iterator[Table]:
+    return edit_to_answer.measure(lab, options.image_mb, options.delay_ms, options.rounds)
 
 
 def measure_waits(lab: Lab, options: Options) -> Iterator[Table]:
@@ -109,6 +121,7 @@ def measure_thousand(lab: Lab, options: Options) -> Iterator[Table]:
 #: Each yields a table whenever it has more values, so that a run that is cut short has saved some.
 PARTS: Mapping[str, Callable[[Lab, Options], Iterator[Table]]] = {
     "daily": measure_daily,
+    "edit": measure_edit,
     "waits": measure_waits,
     "memory": measure_memory,
     "rest": measure_rest,
@@ -155,7 +168,7 @@ def measure(lab: Lab, options: Options) -> list[Table]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--rounds", type=int, help="of daily and waits; in waits, 0 only builds")
+    parser.add_argument("--rounds", type=int, help="of daily, edit and waits; 0: waits only builds")
     parser.add_argument(
         "--delay-ms", type=int, nargs="+", default=[0, 50], help="round trips of links"
     )
@@ -163,6 +176,7 @@ def main() -> int:
         parser.add_argument(option, nargs="+", choices=choices, default=choices, help="of daily")
     parser.add_argument("--services", type=int, default=200, help="of daily's large cluster")
     parser.add_argument("--limit-s", type=float, default=810, help="after which daily stops")
+    parser.add_argument("--image-mb", type=int, default=500, help="in the part edit")
     parser.add_argument("--rest-s", type=float, default=120, help="how long to look at rest")
     parser.add_argument(
         "--workers", type=int, nargs="+", default=[10, 100, 1000], help="in the part thousand"

@@ -20,11 +20,11 @@ import yaml
 
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import record_baseline
-from tests.lab.rig import conda, host, images, releases
+from tests.lab.rig import host, images, releases
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.volumes import CREATE
-from tests.lab.standins import repositories
+from tests.lab.standins import laptop_docker, repositories
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
@@ -92,10 +92,7 @@ def started(lab: Lab, *, with_others: bool) -> Iterator[Sides]:
 
 def install_docker(home: Path) -> None:
     """Give a laptop Docker's client with Compose, and the nodes' names for ssh."""
-    (home / "bin/docker").symlink_to(conda.docker_client())
-    plugins = home / "docker/cli-plugins"
-    plugins.mkdir(parents=True)
-    (plugins / "docker-compose").symlink_to(conda.compose())
+    laptop_docker.install_client(home)
     with (home / "ssh.conf").open("a", encoding="utf-8") as config:
         config.writelines(f"Host {name}\nHostName {address}\n" for name, address in NODES.items())
 

@@ -15,7 +15,7 @@ DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
 #: From this heading on, the page has figures that tests print, which are copied there by hand.
 CAMPAIGNS_HEADING = "## Measured by campaigns"
 #: How the titles of the first tables begin.
-DAILY, WAITS = "Daily commands", "Bootstrap and push"
+DAILY, EDITS, WAITS = "Daily commands", "From an edit to an answer", "Bootstrap and push"
 OVER = " ÷ "  # in the title of a column with ratios
 
 INTRODUCTION = """# Benchmarks
@@ -28,8 +28,8 @@ brackets. `make bench` generates this page, and [a JSON file with every value](b
 Memory is given as RSS, or as Pss, which is lower because it divides shared pages among processes.
 
 ```console
-sudo make bench                                # everything, in about 50 minutes
-sudo make bench PARTS=daily                    # one part; others: waits, memory, rest, thousand
+sudo make bench                                # everything, in about an hour
+sudo make bench PARTS=daily                    # one part; or edit, waits, memory, rest, thousand
 sudo make bench PARTS=daily ROWS="ps logs" SIZES=small DELAY=50 ROUNDS=9
 ```
 """
@@ -68,6 +68,12 @@ its stack has a volume, and only one has a replica. The other tasks belong to fu
 and are pending, so `diagnose` reports a fault. Three tenths of them belong to one service with \
 100 variables. The column `tenth` is for a tenth of the services, volumes, tasks and log lines. \
 The nodes' processor time includes their background work.
+""",
+    EDITS: """\
+One line of a large image changes, and a global service on three servers gets it, one node after \
+another. `nodeagent deploy` takes turns with `docker build`, `docker push` and \
+`docker stack deploy --detach=false`, which use Debian's `docker-registry` beside the nodes. Both \
+begin without an open SSH connection. The changed layer has 3 kB.
 """,
     WAITS: """\
 Four machines without Docker become three managers and a worker, using packages from a local \
